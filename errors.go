@@ -122,16 +122,13 @@ func (e *LoadError) Unwrap() []error { return []error{ErrLoad, e.Err} }
 // publicError converts the internal load and partial write errors to their
 // exported types. It returns other errors unchanged.
 func publicError(err error) error {
-	var load *protocol.LoadError
-	var partial *protocol.PartialWriteError
-	switch {
-	case errors.As(err, &load):
+	if load, ok := errors.AsType[*protocol.LoadError](err); ok {
 		return &LoadError{Member: load.Member, Err: load.Err}
-	case errors.As(err, &partial):
-		return &PartialWriteError{Missing: newMembers(partial.Missing), Err: partial.Err}
-	default:
-		return err
 	}
+	if partial, ok := errors.AsType[*protocol.PartialWriteError](err); ok {
+		return &PartialWriteError{Missing: newMembers(partial.Missing), Err: partial.Err}
+	}
+	return err
 }
 
 // A PanicError reports a panic in a user-supplied function: a loader, a

@@ -272,8 +272,7 @@ func ExampleNode_Snapshot() {
 // Start reports all problems of an invalid Config in one error.
 func ExampleConfigError() {
 	_, err := peercache.Start(context.Background(), peercache.Config{ReplicationFactor: -1, MaxBytes: -1})
-	var invalid *peercache.ConfigError
-	if errors.As(err, &invalid) {
+	if invalid, ok := errors.AsType[*peercache.ConfigError](err); ok {
 		for _, problem := range invalid.Problems {
 			fmt.Println(problem)
 		}

@@ -104,12 +104,13 @@ func peerSections() []*Section {
 }
 
 func peerSection(name, title string, size int) *Section {
-	text := "A client reads from another process over loopback, without local copies. \"Secret\" and \"TLS\" " +
-		"encrypt the traffic. The last two rows are baselines without a cache."
+	var text strings.Builder
+	text.WriteString("A client reads from another process over loopback, without local copies. " +
+		"\"Secret\" and \"TLS\" encrypt the traffic. The last two rows are baselines without a cache.")
 	var contenders []string
 	for _, f := range backends() {
 		if !f.isInstalled() {
-			text += fmt.Sprintf(" %s is omitted because %s is not installed.", f.Name, f.Requires)
+			fmt.Fprintf(&text, " %s is omitted because %s is not installed.", f.Name, f.Requires)
 			continue
 		}
 		contenders = append(contenders, f.Name)
@@ -117,7 +118,7 @@ func peerSection(name, title string, size int) *Section {
 	return &Section{
 		Name:       name,
 		Title:      "Peer fetch, " + title,
-		Text:       text,
+		Text:       text.String(),
 		Contenders: contenders,
 		Columns: []Column{
 			{Figure: "p50", Heading: "1 goroutine, p50, µs"},

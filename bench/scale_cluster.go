@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -179,15 +180,15 @@ func (c *scaleCluster) observe(f func()) scaleTraffic {
 	t.applies = c.requests[protocol.OpApply]
 	t.writesTo = c.writesTo
 	c.writesTo = map[string]float64{}
-	details := ""
+	var details strings.Builder
 	for op, n := range c.requests {
 		t.requests += n
 		if n > 0 {
-			details += fmt.Sprintf(" %d:%.0f", op, n)
+			fmt.Fprintf(&details, " %d:%.0f", op, n)
 		}
 	}
 	if c.set.Verbose {
-		fmt.Fprintf(os.Stderr, "  requests in %.1f s, by operation code:%s\n", t.seconds, details)
+		fmt.Fprintf(os.Stderr, "  requests in %.1f s, by operation code:%s\n", t.seconds, details.String())
 	}
 	return t
 }

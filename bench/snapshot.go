@@ -297,7 +297,8 @@ func openRedisSnapshotter(ctx context.Context, dir string) (snapshotter, error) 
 	if err != nil {
 		return nil, err
 	}
-	v := &redisSnapshotter{dir: dir, port: addrs[0][strings.LastIndex(addrs[0], ":")+1:], release: release}
+	_, port, _ := strings.CutLast(addrs[0], ":")
+	v := &redisSnapshotter{dir: dir, port: port, release: release}
 	return v, v.open(ctx)
 }
 

@@ -111,7 +111,7 @@ func (n *network) processOutput(id uint64, received packet) {
 	}
 	for _, to := range out.Lagging {
 		body, isSnapshot := m.NextAppend(to, 1+n.rand.IntN(100))
-		p := packet{Message: group.Message{To: to, Body: body}, from: id}
+		p := packet{To: to, Body: body, from: id}
 		if isSnapshot {
 			p.state = m.state
 		}

@@ -173,8 +173,8 @@ func (s *Server) Serve(ln net.Listener) error {
 			}
 			return ErrServerClosed
 		}
-		var timeout net.Error
-		if (errors.As(err, &timeout) && timeout.Timeout()) || sockerr.IsOutOfResources(err) {
+		netErr, ok := errors.AsType[net.Error](err)
+		if (ok && netErr.Timeout()) || sockerr.IsOutOfResources(err) {
 			s.log().Warn("front: accept failed; retrying", "err", err)
 			time.Sleep(backoff.Next())
 			continue

@@ -45,7 +45,7 @@ func TestCallersShareALoad(t *testing.T) {
 		message := r.newGroup("proto-group", 1<<20, GetterFunc(func(_ context.Context, key string, dest Sink) error {
 			fills.Add(1)
 			return dest.SetProto(
-				&testpb.TestMessage{Name: proto.String("ECHO:" + <-release), City: proto.String("SOME-CITY")},
+				&testpb.TestMessage{Name: new("ECHO:" + <-release), City: new("SOME-CITY")},
 			)
 		}), GroupOptions{})
 
@@ -332,7 +332,7 @@ func TestSinks(t *testing.T) {
 		)
 		require.Empty(t, getString(t, empty, "k"), "a getter that sets no value should yield an empty string")
 		require.Panics(t, func() { ByteViewSink(nil) })
-		m := &testpb.TestMessage{Name: proto.String("n")}
+		m := &testpb.TestMessage{Name: new("n")}
 		want, err := proto.Marshal(protoadapt.MessageV2Of(m))
 		require.NoError(t, err)
 		messages := r.newGroup("messages", 1<<20, GetterFunc(func(_ context.Context, _ string, dest Sink) error {

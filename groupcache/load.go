@@ -199,20 +199,18 @@ func (b *binding) maybeCache(value string) (string, error) {
 // local getter. The retry can succeed if the value was too large to send, or if
 // the failure was specific to the other process.
 func (b *binding) handleGetError(ctx context.Context, key string, err error) (string, error) {
-	var load *peercache.LoadError
-	if !errors.As(err, &load) {
+	load, ok := errors.AsType[*peercache.LoadError](err)
+	if !ok {
 		// The key or the value is too large to send between processes.
 		if errors.Is(err, peercache.ErrTooLarge) {
 			return b.loadLocally(ctx, key)
 		}
 		return "", err
 	}
-	var value *uncachedValue
-	if errors.As(load.Err, &value) {
+	if value, ok := errors.AsType[*uncachedValue](load.Err); ok {
 		return value.value, nil
 	}
-	var getterErr *getterError
-	if errors.As(load.Err, &getterErr) {
+	if getterErr, ok := errors.AsType[*getterError](load.Err); ok {
 		return "", getterErr.err
 	}
 	for _, known := range b.group.opts.Errors {
@@ -239,7 +237,7 @@ func (b *binding) loadLocally(ctx context.Context, key string) (string, error) {
 		defer cancel()
 		value, err := b.group.callGetter(loadCtx, key)
 		// The node is not involved in this load, so log panics here.
-		if p := new(peercache.PanicError); errors.As(err, &p) {
+		if p, ok := errors.AsType[*peercache.PanicError](err); ok {
 			b.backend.log.Error("getter panicked",
 				"cache", b.group.name, "panic", fmt.Sprint(p.Value), "stack", string(p.Stack))
 		}
@@ -247,8 +245,7 @@ func (b *binding) loadLocally(ctx context.Context, key string) (string, error) {
 	})
 	select {
 	case o := <-result:
-		var getterErr *getterError
-		if errors.As(o.Err, &getterErr) {
+		if getterErr, ok := errors.AsType[*getterError](o.Err); ok {
 			return "", getterErr.err
 		}
 		return o.Val.(string), nil

@@ -30,8 +30,8 @@
 // hours are slow. To test a long TTL, start a standalone node with the zero
 // [peercache.Config] instead. An idle standalone node stops its periodic tasks.
 //
-// [net/http/httptest.NewServer] stops virtual time, as does any goroutine that waits
-// on a real socket. Call handlers with [net/http/httptest.NewRecorder] instead.
+// A goroutine that waits on a real socket stops virtual time. Serve HTTP handlers
+// with [net/http/httptest.NewTestServer], whose network is in memory.
 //
 // # Repeatable placement
 //
@@ -49,12 +49,4 @@
 // so a failure that depends on them may need several runs (-count). The placement
 // for a seed may change between releases; use [peercache.Node.Owners] to find a
 // key's owners.
-//
-// # Race detector
-//
-// When using the race detector, run these tests with -cpu 1. In Go 1.26 and
-// earlier, the timers of a bubble share one race detector context, which
-// goroutines on different processors can corrupt. The process may then crash
-// with a SIGSEGV inside the detector after several minutes. The detector finds
-// the same races with one processor.
 package peercachetest

@@ -55,7 +55,7 @@ func Sum(members []Member) []Total {
 			c := &m.Node.Caches[i]
 			t := byName[c.Name]
 			if t == nil {
-				t = &Total{Cache: Cache{Name: c.Name, Hot: []Key{}}, Mismatches: []Difference{}}
+				t = &Total{Name: c.Name, Hot: []Key{}, Mismatches: []Difference{}}
 				byName[c.Name] = t
 				options[c.Name] = make(map[string][]Given)
 			}

@@ -166,8 +166,7 @@ func TestTruncatedFile(t *testing.T) {
 		require.True(t, slices.Equal(all[:len(keys)], keys), n)
 		require.Zero(t, len(keys)%3, "only complete shards are returned")
 		maxKeys = max(maxKeys, len(keys))
-		var damage *snapshot.Damage
-		if errors.As(err, &damage) {
+		if damage, ok := errors.AsType[*snapshot.Damage](err); ok {
 			require.EqualValues(t, n, damage.Offset)
 			require.Equal(t, len(keys)/3, damage.Shards)
 			require.Contains(

@@ -136,7 +136,7 @@ func (t *tool) config() (cfg peercache.Config, err error) {
 		}
 		cfg.AcceptSecrets = []string{t.acceptSecret}
 	}
-	for _, addr := range strings.Split(t.join, ",") {
+	for addr := range strings.SplitSeq(t.join, ",") {
 		addr = strings.TrimSpace(addr)
 		if addr != "" {
 			cfg.Join = append(cfg.Join, addr)
@@ -212,8 +212,7 @@ func noMembersError(seeds []peercache.SeedStats) error {
 // asUsageError converts a ConfigError, which is caused by invalid flags, to a
 // usage error. Other errors are returned unchanged.
 func asUsageError(err error) error {
-	var bad *peercache.ConfigError
-	if errors.As(err, &bad) {
+	if bad, ok := errors.AsType[*peercache.ConfigError](err); ok {
 		return usage("%s", strings.NewReplacer(
 			"Secret: not set", "neither -secret nor $PEERCACHE_SECRET is set",
 			"TLS.ClientAuth and TLS.ClientCAs", "-tls-mutual",

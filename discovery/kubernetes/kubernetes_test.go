@@ -236,8 +236,7 @@ func TestBackoffIsResetByWorkingWatch(t *testing.T) {
 	withFakeAPI(t, func(t *testing.T, api *fakeAPI) {
 		w := api.watch(Config{})
 		for range 10 {
-			time.Sleep(maxBackoff)
-			synctest.Wait()
+			synctest.Sleep(maxBackoff)
 			before := api.requestCount()
 			api.nw.Reset("pod", api.host)
 			time.Sleep(minBackoff * 3 / 2)

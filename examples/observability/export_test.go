@@ -57,8 +57,8 @@ func gatherExport(t *testing.T, registry *prometheus.Registry) export {
 			e.metadata[fields[1]+" "+fields[2]] = strings.TrimSuffix(fields[3], ".")
 			continue
 		}
-		space := strings.LastIndex(line, " ")
-		e.values[line[:space]], err = strconv.ParseFloat(line[space+1:], 64)
+		series, value, _ := strings.CutLast(line, " ")
+		e.values[series], err = strconv.ParseFloat(value, 64)
 		require.NoError(t, err)
 	}
 	return e

@@ -3,13 +3,16 @@
 //
 //	go test -v ./examples/testing
 //
-// Two tests run three instances of the service on an in-memory network, where
-// they partition the cluster and kill a node. Another test waits a day for a price
-// to expire. The tests use virtual time, so they open no ports and never really sleep.
+// The tests run three instances of the service on an in-memory network, where they
+// partition the cluster, kill a node and send HTTP requests. Another test waits a day
+// for a price to expire. The tests use virtual time, so they open no ports and never
+// really sleep.
 package prices
 
 import (
 	"context"
+	"fmt"
+	"net/http"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -40,4 +43,14 @@ func (p *Prices) Of(ctx context.Context, product string) (int, error) {
 func (p *Prices) Changed(ctx context.Context, product string) error {
 	// The price has changed, so invalidate it even if the caller has gone away.
 	return p.cache.Delete(context.WithoutCancel(ctx), product)
+}
+
+// ServeHTTP replies with the price of the product that the query names.
+func (p *Prices) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	cents, err := p.Of(r.Context(), r.FormValue("product"))
+	if err != nil {
+		http.Error(w, "the price is not available", http.StatusServiceUnavailable)
+		return
+	}
+	fmt.Fprint(w, cents)
 }

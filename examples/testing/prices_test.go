@@ -2,6 +2,8 @@ package prices
 
 import (
 	"context"
+	"io"
+	"net/http/httptest"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -56,8 +58,6 @@ func requirePrice(t *testing.T, cents int, p *Prices) {
 // TestPriceExpiresAfterADay uses a standalone node, which stops its periodic tasks
 // while it is idle. A cluster would be much slower, because it would send a day of
 // heartbeats.
-//
-// Do not start an httptest.NewServer in such a test: its socket stops virtual time.
 func TestPriceExpiresAfterADay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		node, err := peercache.Start(t.Context(), peercache.Config{})
@@ -73,6 +73,31 @@ func TestPriceExpiresAfterADay(t *testing.T) {
 		requirePrice(t, 300, p)
 		time.Sleep(time.Hour)
 		requirePrice(t, 350, p)
+	})
+}
+
+// TestPriceOverHTTP uses httptest.NewTestServer, whose network is in memory. The
+// socket of httptest.NewServer would stop virtual time.
+func TestPriceOverHTTP(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tea := &shop{cents: 300}
+		_, all := start(t, tea)
+		client := httptest.NewTestServer(t, all[0]).Client()
+		get := func() string {
+			response, err := client.Get("http://shop.example/?product=tea")
+			require.NoError(t, err)
+			defer response.Body.Close()
+			body, err := io.ReadAll(response.Body)
+			require.NoError(t, err)
+			return string(body)
+		}
+
+		require.Equal(t, "300", get())
+		tea.set(350)
+		time.Sleep(time.Minute)
+		require.Equal(t, "300", get())
+		require.NoError(t, all[1].Changed(t.Context(), "tea"))
+		require.Equal(t, "350", get())
 	})
 }
 

@@ -258,7 +258,7 @@ func TestHistogram(t *testing.T) {
 // falls inside one of the node's buckets.
 func TestUpTo(t *testing.T) {
 	bucket := peercache.Bucket{From: 1 << 30, Below: 1<<30 + 1<<27, Count: 16}
-	h := histogram{Histogram: peercache.Histogram{Count: 16, Buckets: []peercache.Bucket{bucket}}}
+	h := histogram{Count: 16, Buckets: []peercache.Bucket{bucket}}
 	second := float64(1<<30) / 1e9
 	for part, n := range map[float64]uint64{0.5: 0, 1: 0, 1.0625: 8, 1.125: 16, 2: 16} {
 		require.Equal(t, n, h.upTo(part*second), part)

@@ -181,7 +181,9 @@ func TestFirstReleaseWithALockRollsOut(t *testing.T) {
 		})
 		options := peercache.Options[string]{Consistency: peercache.Linearizable}
 		first := clustertest.NewCache(t, c.Start(2), options)
-		require.Equal(t, 30*time.Second, clustertest.Elapsed(func() { require.NoError(t, c.Nodes[2].WaitReady(t.Context())) }))
+		require.Equal(t, 30*time.Second, clustertest.Elapsed(func() {
+			require.NoError(t, c.Nodes[2].WaitReady(t.Context()))
+		}))
 		require.ErrorContains(t, first.Set(t.Context(), "k", "v"), "1 of the 2 members")
 		c.Shutdown(0)
 		second := newLinear(t, first.Name(), options, c.Start(3))[0]

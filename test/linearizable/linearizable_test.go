@@ -359,7 +359,9 @@ func TestLinearizableErrorsPointToAvailableCaches(t *testing.T) {
 		require.NoError(t, cache.Set(t.Context(), "k", largest))
 		for _, err := range []error{
 			cache.Set(t.Context(), "k", largest+"v"),
-			clustertest.Err(cache.Update(t.Context(), "k", func(old string, _ bool) (string, error) { return old + "v", nil })),
+			clustertest.Err(cache.Update(t.Context(), "k", func(old string, _ bool) (string, error) {
+				return old + "v", nil
+			})),
 		} {
 			require.ErrorIs(t, err, peercache.ErrTooLarge)
 			require.ErrorContains(t, err, "Available cache")

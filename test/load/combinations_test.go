@@ -54,7 +54,9 @@ func TestDelegatedLoadOutlivesStaleTimeout(t *testing.T) {
 		c.db.setDelay(2 * time.Second)
 		time.Sleep(4 * time.Second)
 		for range 5 {
-			require.LessOrEqual(t, clustertest.Elapsed(func() { clustertest.RequireAll(t, "k", "v1", client) }), timeout)
+			require.LessOrEqual(t, clustertest.Elapsed(func() {
+				clustertest.RequireAll(t, "k", "v1", client)
+			}), timeout)
 			time.Sleep(300 * time.Millisecond)
 		}
 		time.Sleep(time.Second)
@@ -114,7 +116,9 @@ func TestFallbackWithBrokenLoader(t *testing.T) {
 				time.Sleep(2 * time.Second)
 				c.requireFrom(0, "k", "v1", peercache.SourceStale)
 				for i := range 40 {
-					require.Zero(t, clustertest.Elapsed(func() { c.requireFrom(i%5, "k", "v1", peercache.SourceStale) }))
+					require.Zero(t, clustertest.Elapsed(func() {
+						c.requireFrom(i%5, "k", "v1", peercache.SourceStale)
+					}))
 					time.Sleep(250 * time.Millisecond)
 				}
 				require.LessOrEqual(t, calls.Load(), int64(11))

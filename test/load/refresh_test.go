@@ -196,7 +196,9 @@ func TestRefreshesYieldToCallers(t *testing.T) {
 		wg.Go(func() { clustertest.RequireAll(t, "cold-3", "v1", cache) })
 		time.Sleep(time.Millisecond)
 		wg.Go(func() {
-			require.Less(t, clustertest.Elapsed(func() { clustertest.RequireAll(t, "cold-4", "v1", cache) }), 250*time.Millisecond)
+			require.Less(t, clustertest.Elapsed(func() {
+				clustertest.RequireAll(t, "cold-4", "v1", cache)
+			}), 250*time.Millisecond)
 		})
 		_, err = cache.GetMany(t.Context(), keys)
 		require.NoError(t, err)

@@ -260,7 +260,8 @@ func TestWritesToValueWithTooManyTags(t *testing.T) {
 		c.deleteTag(1, "unused")
 		c.requireAll("page", pageOf(16))
 
-		_, err := cache.GetOrLoad(ctx, "new", after(0, "v", nil), peercache.WithTags(clustertest.NumberedKeys("tag", 17)...))
+		tooMany := peercache.WithTags(clustertest.NumberedKeys("tag", 17)...)
+		_, err := cache.GetOrLoad(ctx, "new", after(0, "v", nil), tooMany)
 		require.ErrorIs(t, err, peercache.ErrTooLarge)
 		c.db.set("overlong", pageOf(20)+" "+strings.Repeat("x", 256))
 		_, err = cache.Get(ctx, "overlong")
@@ -505,7 +506,9 @@ func TestDeleteTagWaitsForSilentMember(t *testing.T) {
 			require.Len(t, partial.Missing, 1)
 			require.Equal(t, silent.Incarnation, partial.Missing[0].Incarnation)
 		}
-		require.Less(t, clustertest.Elapsed(func() { c.deleteTag(0, "ada") }), clustertest.FailureDetectionTime+time.Second)
+		require.Less(t, clustertest.Elapsed(func() {
+			c.deleteTag(0, "ada")
+		}), clustertest.FailureDetectionTime+time.Second)
 		c.requireGone(taggedKeys...)
 	})
 }

@@ -80,7 +80,9 @@ func TestCallWithoutDeadlineWaitsForHalfOfLoadTimeout(t *testing.T) {
 			defer first.Wait()
 			first.Go(func() { _, _ = readMethod("GetOrLoad").read(all[0], source, 20*time.Second, "k") })
 			time.Sleep(10 * time.Millisecond)
-			took := clustertest.Elapsed(func() { require.NoError(t, clustertest.Err(m.read(all[1], source, time.Hour, "k"))) })
+			took := clustertest.Elapsed(func() {
+				require.NoError(t, clustertest.Err(m.read(all[1], source, time.Hour, "k")))
+			})
 			require.InDelta(t, wait, took, float64(10*time.Millisecond))
 			require.EqualValues(t, 1, all[1].Stats().DirectQueries)
 			require.Zero(t, all[0].Stats().DirectQueries)
@@ -235,7 +237,9 @@ func TestLaggingProcessSendsLateDirectQuery(t *testing.T) {
 		defer wg.Wait()
 		wg.Go(func() { _, _ = readMethod("Get").read(all[0], nil, 30*time.Second, key) })
 		time.Sleep(10 * time.Millisecond)
-		took := clustertest.Elapsed(func() { require.NoError(t, clustertest.Err(m.read(all[2], db.query, 2*time.Second, key))) })
+		took := clustertest.Elapsed(func() {
+			require.NoError(t, clustertest.Err(m.read(all[2], db.query, 2*time.Second, key)))
+		})
 		require.GreaterOrEqual(t, took, 1500*time.Millisecond)
 		require.EqualValues(t, 1, all[2].Stats().DirectQueries)
 	})

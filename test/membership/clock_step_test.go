@@ -30,8 +30,7 @@ func writeCalls() []writeCall {
 		{"Set", func(ctx ctx, c cache, key string) error { return c.Set(ctx, key, "v") }},
 		{"SetMany", func(ctx ctx, c cache, key string) error {
 			err := c.SetMany(ctx, map[string]string{key: "v", key + "'": "v", key + "''": "v"})
-			var keys *peercache.KeysError
-			if errors.As(err, &keys) {
+			if keys, ok := errors.AsType[*peercache.KeysError](err); ok {
 				return keys.Errs[key]
 			}
 			return err

@@ -31,7 +31,9 @@ func TestLeavingNodeIsRemovedPromptly(t *testing.T) {
 				done := make(chan error, 1)
 				go func() { done <- leaver.Shutdown(context.Background()) }()
 				c.WaitFor("the leaving node is removed from all tables", clustertest.LeaveDetectionTime, func() bool {
-					return !slices.ContainsFunc(others, func(n *peercache.Node) bool { return clustertest.HasMember(n, leaver) })
+					return !slices.ContainsFunc(others, func(n *peercache.Node) bool {
+						return clustertest.HasMember(n, leaver)
+					})
 				})
 				start := time.Now()
 				require.NoError(t, <-done)
@@ -55,7 +57,8 @@ func TestCrashedIncarnationStaysDeadWhenSuccessorLeaves(t *testing.T) {
 		next := c.Restart(0)
 		c.WaitAgree()
 		c.Shutdown(0)
-		require.False(t, clustertest.HasMember(next, crashed), "the departed node should not list its crashed predecessor")
+		require.False(t, clustertest.HasMember(next, crashed),
+			"the departed node should not list its crashed predecessor")
 		for start := time.Now(); time.Since(start) < 3*time.Second; time.Sleep(10 * time.Millisecond) {
 			for _, n := range c.Running() {
 				require.False(t, clustertest.HasMember(n, crashed), time.Since(start))

@@ -26,7 +26,7 @@ type fleet struct {
 
 func newFleet(t *testing.T) *fleet {
 	c := peercachetest.NewCluster(t, fleetSize)
-	f := &fleet{fixture: fixture{Cluster: c, t: t, caches: clustertest.NewCaches(t, c, options{})}}
+	f := &fleet{Cluster: c, t: t, caches: clustertest.NewCaches(t, c, options{})}
 	clustertest.WaitGracePeriod(c)
 	for i := range fleetSize {
 		f.keys = append(f.keys, clustertest.KeyOf(c, i, (i+1)%fleetSize))

@@ -46,8 +46,8 @@ func (f *fixture) stored() protocol.Entry {
 func (f *fixture) deliver(i int, e protocol.Entry) bool {
 	codec := protocol.NewEntryCodec(&f.internals(i).Local.Skew, 0)
 	body := protocol.EncodeInvalidations([]protocol.InvalidateItem{{
-		Invalidation: protocol.Invalidation{Cache: f.caches[holder].Name(), Key: f.key},
-		Entry:        codec.AppendEntry(nil, &e),
+		Cache: f.caches[holder].Name(), Key: f.key,
+		Entry: codec.AppendEntry(nil, &e),
 	}})
 	reply := f.internals(holder).NearLeases.ServeInvalidate(f.incarnation(i), mux.Request{Body: body})
 	require.EqualValues(f.t, protocol.ReplyOK, reply.Code)

@@ -229,7 +229,9 @@ func TestLargeValuesDoNotBlockSmallWrites(t *testing.T) {
 					done <- err
 				}()
 				for ; len(done) == 0; time.Sleep(300 * time.Millisecond) {
-					took := clustertest.Elapsed(func() { require.NoError(t, all[primary].Set(t.Context(), keys[1], "small")) })
+					took := clustertest.Elapsed(func() {
+						require.NoError(t, all[primary].Set(t.Context(), keys[1], "small"))
+					})
 					require.Less(t, took, 500*time.Millisecond)
 				}
 				require.NoError(t, <-done)
@@ -310,7 +312,9 @@ func TestFailoverTimes(t *testing.T) {
 	}{
 		{"Get", true, 10, func(c cache, key string) error { return clustertest.Err(c.Get(ctx, key)) }},
 		{"Get with load", false, 630, func(c cache, key string) error { return clustertest.Err(c.Get(ctx, key)) }},
-		{"GetMany", true, 260, func(c cache, key string) error { return clustertest.Err(c.GetMany(ctx, []string{key})) }},
+		{"GetMany", true, 260, func(c cache, key string) error {
+			return clustertest.Err(c.GetMany(ctx, []string{key}))
+		}},
 		{"Len", true, 260, func(c cache, _ string) error { return clustertest.Err(c.Len(ctx)) }},
 		{"Set", true, 2500, func(c cache, key string) error { return c.Set(ctx, key, "new") }},
 	} {

@@ -21,8 +21,12 @@ import (
 // ownerCutTopologies lists link failures that separate node 1 from nodes 0 and 2.
 // Node 1 can still reach both nodes through one or more relays.
 var ownerCutTopologies = map[string]topology{
-	"both ways":     {4, func(c *peercachetest.Cluster) { clustertest.FailLinks(c, (*peercachetest.Network).Cut, 1, 0, 2) }},
-	"toward owners": {4, func(c *peercachetest.Cluster) { clustertest.FailLinks(c, (*peercachetest.Network).CutOneWay, 1, 0, 2) }},
+	"both ways": {4, func(c *peercachetest.Cluster) {
+		clustertest.FailLinks(c, (*peercachetest.Network).Cut, 1, 0, 2)
+	}},
+	"toward owners": {4, func(c *peercachetest.Cluster) {
+		clustertest.FailLinks(c, (*peercachetest.Network).CutOneWay, 1, 0, 2)
+	}},
 	"one link cut toward caller": {4, func(c *peercachetest.Cluster) {
 		c.Network.Cut(c.Host(1), c.Host(2))
 		c.Network.CutOneWay(c.Host(0), c.Host(1))
@@ -125,7 +129,9 @@ func TestReplicaCutOffFromPrimaryDoesNotLoad(t *testing.T) {
 							if loads {
 								clustertest.GetAll(t, 1, key, "value of "+key, all[3])
 							}
-							took := clustertest.Elapsed(func() { clustertest.GetAll(t, 5, key, "value of "+key, all[caller]) })
+							took := clustertest.Elapsed(func() {
+								clustertest.GetAll(t, 5, key, "value of "+key, all[caller])
+							})
 							assert.LessOrEqual(t, took, rerouteTime)
 							clustertest.GetAll(t, 1, key, "value of "+key, all[3])
 						})
@@ -261,7 +267,9 @@ func TestLoadIsDelegatedThroughRelay(t *testing.T) {
 							var wg sync.WaitGroup
 							for _, key := range keys {
 								wg.Go(func() {
-									took := clustertest.Elapsed(func() { clustertest.GetAll(t, 5, key, "value of "+key, only) })
+									took := clustertest.Elapsed(func() {
+										clustertest.GetAll(t, 5, key, "value of "+key, only)
+									})
 									assert.LessOrEqual(
 										t,
 										took,

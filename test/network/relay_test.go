@@ -301,7 +301,9 @@ func TestWritesContinueWhenOnlyLinkIsCut(t *testing.T) {
 					for k := range 16 {
 						wg.Go(func() {
 							key := fmt.Sprint(i, "key", k)
-							took := clustertest.Elapsed(func() { assert.NoError(t, cache.Set(context.Background(), key, "v")) })
+							took := clustertest.Elapsed(func() {
+								assert.NoError(t, cache.Set(context.Background(), key, "v"))
+							})
 							assert.LessOrEqual(t, took, rerouteTime)
 							took = clustertest.Elapsed(func() {
 								_, err := cache.Update(context.Background(), key, func(string, bool) (string, error) {
@@ -310,7 +312,9 @@ func TestWritesContinueWhenOnlyLinkIsCut(t *testing.T) {
 								assert.NoError(t, err)
 							})
 							assert.LessOrEqual(t, took, rerouteTime)
-							took = clustertest.Elapsed(func() { assert.NoError(t, cache.Set(context.Background(), key, "x")) })
+							took = clustertest.Elapsed(func() {
+								assert.NoError(t, cache.Set(context.Background(), key, "x"))
+							})
 							assert.LessOrEqual(t, took, rerouteTime)
 						})
 					}

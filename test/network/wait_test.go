@@ -148,7 +148,9 @@ func TestLargeReadLeavesHalfOpenConnection(t *testing.T) {
 		for _, key := range clustertest.KeysOf(c, 2, 0, 1) {
 			require.NoError(t, all[0].Set(t.Context(), key, value))
 			time.Sleep(time.Second)
-			require.Less(t, clustertest.Elapsed(func() { clustertest.RequireAll(t, key, value, all[2]) }), 600*time.Millisecond)
+			require.Less(t, clustertest.Elapsed(func() {
+				clustertest.RequireAll(t, key, value, all[2])
+			}), 600*time.Millisecond)
 			deaf.Store(true)
 		}
 	})

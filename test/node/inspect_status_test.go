@@ -19,8 +19,8 @@ import (
 // kinds returns the kinds of the events that occurred after since, oldest
 // first.
 func kinds(c *report.Cluster, since time.Time) (kinds []report.Kind) {
-	for i := len(c.Events) - 1; i >= 0; i-- {
-		if e := c.Events[i]; e.Time.After(since) {
+	for _, e := range slices.Backward(c.Events) {
+		if e.Time.After(since) {
 			kinds = append(kinds, e.Kind)
 		}
 	}

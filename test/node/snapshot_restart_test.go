@@ -207,7 +207,8 @@ func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					dir, dirs := clustertest.SnapshotDirs(t, every)
 					c := peercachetest.NewCluster(t, 1, dirs)
-					require.NoError(t, clustertest.NewStores(t, c, "a")[0].SetMany(t.Context(), clustertest.NumberedValues(300)))
+					values := clustertest.NumberedValues(300)
+					require.NoError(t, clustertest.NewStores(t, c, "a")[0].SetMany(t.Context(), values))
 					c.Shutdown(0)
 					time.Sleep(time.Minute)
 					a := clustertest.NewStore(t, c.Start(0), "a")

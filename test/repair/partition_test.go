@@ -346,7 +346,9 @@ func TestWritesAreRepairedAfterAsymmetricPartition(t *testing.T) {
 				}
 				time.Sleep(time.Second)
 				for _, i := range []int{2, 3, 4} {
-					clustertest.FailLinks(c, func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) }, i, 0, 1)
+					clustertest.FailLinks(c, func(nw *peercachetest.Network, a, b string) {
+						nw.CutOneWay(b, a)
+					}, i, 0, 1)
 				}
 				clustertest.WaitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[2:]...)
 				if clears {

@@ -198,8 +198,7 @@ func recordSetMany(
 	}
 	err := cache.SetMany(t.Context(), values, peercache.IfAbsent())
 	ended := h.clock.Add(1)
-	var failed *peercache.KeysError
-	errors.As(err, &failed)
+	failed, _ := errors.AsType[*peercache.KeysError](err)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, key := range keys {

@@ -32,7 +32,7 @@ func TestConcurrentSetsFromSeveralNodes(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range all {
 			wg.Go(func() {
-				for round := 0; round < 300; round++ {
+				for round := range 300 {
 					ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 					err := all[i].Set(ctx, key, fmt.Sprint(i, " ", round))
 					cancel()

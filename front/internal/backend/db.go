@@ -270,8 +270,7 @@ func KeyError(batchErr error, key string) error {
 // For a multi-key write, the result is nil if every per-key error is a partial
 // write. Otherwise it is one of the other per-key errors.
 func IgnorePartialWrite(err error) error {
-	var keysErr *peercache.KeysError
-	if errors.As(err, &keysErr) {
+	if keysErr, ok := errors.AsType[*peercache.KeysError](err); ok {
 		for _, keyErr := range keysErr.Errs {
 			if IgnorePartialWrite(keyErr) != nil {
 				return keyErr

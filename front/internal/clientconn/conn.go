@@ -339,6 +339,6 @@ func (c *Conn) WarnOnce(message string) {
 // IsHTTPRequestLine reports whether line ends with an HTTP version, as the
 // first line of an HTTP request does.
 func IsHTTPRequestLine(line []byte) bool {
-	i := bytes.LastIndexByte(line, ' ')
-	return i >= 0 && bytes.HasPrefix(line[i+1:], []byte("HTTP/"))
+	_, version, found := bytes.CutLast(line, []byte(" "))
+	return found && bytes.HasPrefix(version, []byte("HTTP/"))
 }

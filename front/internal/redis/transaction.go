@@ -288,7 +288,7 @@ func (p *plan) add(r request) (err error) {
 	case err != nil:
 		err = p.setReply(steps[0], resp.Null(), err)
 	case r.cmd.scope == databaseScope || (r.cmd.name == "msetnx" && !allEqual(keys)):
-		u := &commitUnit{dbKey: dbKey{index: p.selected}, writes: r.cmd.has("write"), steps: steps}
+		u := &commitUnit{index: p.selected, writes: r.cmd.has("write"), steps: steps}
 		p.stages = append(p.stages, []*commitUnit{u})
 		p.byKey = nil
 	case len(keys) == 0:

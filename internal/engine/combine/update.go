@@ -186,9 +186,10 @@ func (q *Queues) runSteps(r *round, old read.Result) (merged protocol.Write, err
 			}
 		}
 		merged = w
-		current = input{}
-		current.Found = w.Flags&protocol.FlagTombstone == 0
-		current.Entry = protocol.Entry{CodecID: w.CodecID, Value: w.Value, Meta: &protocol.Metadata{Tags: w.Tags}}
+		current = input{
+			Found: w.Flags&protocol.FlagTombstone == 0,
+			Entry: protocol.Entry{CodecID: w.CodecID, Value: w.Value, Meta: &protocol.Metadata{Tags: w.Tags}},
+		}
 	}
 	return merged, errs
 }

@@ -59,8 +59,7 @@ func TestRequestsExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var table Table
 		table.Add(&Abandoned{Cache: "users", Keys: []string{"a", "a"}, TTL: time.Second})
-		time.Sleep(2 * time.Second)
-		synctest.Wait()
+		synctest.Sleep(2 * time.Second)
 		require.True(t, table.Empty())
 		require.Empty(t, table.byTarget)
 	})

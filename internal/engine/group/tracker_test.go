@@ -24,7 +24,7 @@ var defaults = Settings{MinMembers: 1, Lease: DefaultLease}
 
 func nodeMeta(id uint64, state ring.State) *protocol.NodeMeta {
 	return &protocol.NodeMeta{
-		Member:            ring.Member{Incarnation: id, State: state, Weight: 1},
+		Incarnation: id, State: state, Weight: 1,
 		ReplicationFactor: 2,
 		Algorithm:         1,
 	}

@@ -239,7 +239,7 @@ func (g *Group) receivePage(page *protocol.RaftSnapshotPage) (ok bool) {
 		s := g.takeSnapshot(page.ID)
 		if page.Number == 0 {
 			state, err := protocol.ReadGroup(page.Data, g.CheckAddr)
-			s = &snapshot{id: page.ID, logData: logData{committed: state, machine: g.NewMachine()}}
+			s = &snapshot{id: page.ID, committed: state, machine: g.NewMachine()}
 			ok = err == nil
 		} else {
 			ok = s != nil && s.pages == page.Number && s.machine.Load(page.Data) == nil

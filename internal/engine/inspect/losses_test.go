@@ -20,8 +20,10 @@ func viewWithCopies(copies int, members string) *cluster.View {
 	states := map[string]ring.State{"": ring.Active, "+": ring.Joining, "-": ring.Leaving}
 	var metas []protocol.NodeMeta
 	for word := range strings.FieldsSeq(members) {
-		m := protocol.NodeMeta{Algorithm: ring.Algorithm, ReplicationFactor: copies}
-		m.Member = ring.Member{Incarnation: uint64(word[0]), Addr: word[:1], Weight: 1, State: states[word[1:]]}
+		m := protocol.NodeMeta{
+			Incarnation: uint64(word[0]), Addr: word[:1], Weight: 1, State: states[word[1:]],
+			Algorithm: ring.Algorithm, ReplicationFactor: copies,
+		}
 		metas = append(metas, m)
 	}
 	return cluster.Next(metas, nil, time.Time{}, 0)

@@ -128,7 +128,7 @@ func newEntry(e *protocol.LinearEntry, now time.Duration) *entry {
 // toWire returns e with the TTL that remains at now. The result shares e's value.
 func (e *entry) toWire(cache string, now time.Duration) protocol.LinearEntry {
 	return protocol.LinearEntry{
-		CacheKey: protocol.CacheKey{Cache: cache, Key: e.Key}, Version: e.version,
+		Cache: cache, Key: e.Key, Version: e.version,
 		CodecID: e.codecID, TTL: e.ttl(now), Value: e.value, Extensions: e.extensions,
 	}
 }

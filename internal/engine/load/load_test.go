@@ -96,10 +96,8 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 		}
 		one := func(ctx context.Context, key string) protocol.Loaded { return many(ctx, []string{key})[key] }
 		f.reg = &store.Registration{
-			CacheSettings: store.CacheSettings{
-				Load: one, LoadMany: many, MaxBatchKeys: 3, Timeout: timeout,
-			},
-			LoadState: store.LoadState{LoadSlots: task.NewSemaphore(maxLoads)},
+			Load: one, LoadMany: many, MaxBatchKeys: 3, Timeout: timeout,
+			LoadSlots: task.NewSemaphore(maxLoads),
 			Ctx:       member.Ctx,
 			Near:      near.New(near.Config{Items: near.ItemsOf[string]()}),
 		}
@@ -108,8 +106,7 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 			st.Namespaces.Register("cache", func(ns *store.Namespace) *store.Registration { f.ns = ns; return f.reg }),
 		)
 		test(f)
-		time.Sleep(time.Hour)
-		synctest.Wait()
+		synctest.Sleep(time.Hour)
 		require.Zero(t, f.InFlight())
 		require.Empty(t, f.Loader.calls.byKey)
 		member.Tasks.Close()

@@ -71,7 +71,7 @@ func (rd *Reader) scanShards(
 		mu.Lock()
 		defer mu.Unlock()
 		for i, key := range s.Keys {
-			f := ScanItem{Cursor: protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}}
+			f := ScanItem{Hash: ring.Hash(ns.Keyspace, key), Key: key}
 			if q.Values {
 				f.Entry = s.Entries[i]
 			}

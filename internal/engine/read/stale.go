@@ -61,7 +61,7 @@ func (rd *Reader) Refresh(ctx context.Context, ns *store.Namespace, key string) 
 		return Result{Err: protocol.ErrLoadCycle}
 	}
 	defer peer.ChainFromContext(ctx).Yield()()
-	s := &spec{Options: Options{Load: true}, ns: ns, reg: ns.Loader(), loadTimeout: ns.LoadTimeout()}
+	s := &spec{Load: true, ns: ns, reg: ns.Loader(), loadTimeout: ns.LoadTimeout()}
 	return rd.fetchAll(ctx, s, []string{key}, nil, mode{load: true, intent: protocol.RefreshNow})[0]
 }
 

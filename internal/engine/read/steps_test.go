@@ -67,9 +67,7 @@ func newSoleOwner(t *testing.T) *soleOwner {
 // applyOwner applies a view with one member, and returns it without publishing it.
 func (o *soleOwner) applyOwner(incarnation uint64) *cluster.View {
 	owner := protocol.NodeMeta{
-		Member: ring.Member{
-			Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: ring.Active, Weight: 1,
-		},
+		Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: ring.Active, Weight: 1,
 		ReplicationFactor: 1,
 		Algorithm:         ring.Algorithm,
 	}
@@ -109,7 +107,7 @@ func TestMissOfLostShardIsNotConfirmedToPeer(t *testing.T) {
 
 func TestLocalMissOfLostShardIsNotFinal(t *testing.T) {
 	o := newSoleOwner(t)
-	f := &fetch{rd: o.Reader, spec: spec{ns: o.ns}, keys: []string{"k"}}
+	f := &fetch{rd: o.Reader, ns: o.ns, keys: []string{"k"}}
 	job := &stepJob{ctx: t.Context(), indexes: []int{0}}
 	require.NoError(t, f.resolve(job, 0)[0].Err)
 	o.loseShards()

@@ -13,7 +13,7 @@ import (
 // A replica that becomes the primary recognizes each increment of a batch.
 func TestSummedIncrementIsNotRepeated(t *testing.T) {
 	primary := newWriterFixture(t, true)
-	b := &batch{batchKey: batchKey{preparedKey: preparedKey{primary.ns, "k"}}}
+	b := &batch{preparedKey: preparedKey{primary.ns, "k"}}
 	for _, delta := range []int64{1, 20, 300, 4000} {
 		add := protocol.Modifier{Increment: true, Delta: delta}
 		b.writes = append(b.writes, NewWrite(protocol.Write{Key: "k", Modifier: add}))

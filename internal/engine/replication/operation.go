@@ -110,7 +110,7 @@ func (w *Write) isRepeated() bool { return w.onPrimary.op == nil }
 // beginOne is like begin for an operation that is not a write of a key. It returns
 // the Write that must be passed to end, or nil if the ID is already in the log.
 func (o *operationLog) beginOne(id uint64) *Write {
-	w := &Write{Write: protocol.Write{OpID: id}}
+	w := &Write{OpID: id}
 	o.begin(w.AsBatch())
 	if w.isRepeated() {
 		return nil

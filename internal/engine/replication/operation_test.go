@@ -29,7 +29,7 @@ func TestOperationLogRetention(t *testing.T) {
 	for id, err := range map[uint64]error{assigned: nil, replicated: nil, failed: protocol.ErrUnavailable} {
 		require.Nil(t, o.beginOne(id))
 		require.True(t, o.wasApplied(id))
-		retry := &Write{Write: protocol.Write{OpID: id}}
+		retry := &Write{OpID: id}
 		require.Equal(t, id == replicated, o.await(t.Context(), retry))
 		require.Equal(t, v, retry.version)
 		require.Equal(t, err, retry.Err)

@@ -135,7 +135,7 @@ func TestRetryReappliesDroppedWrite(t *testing.T) {
 	_, ok := a.store.Peek(a.ns, "k")
 	require.False(t, ok)
 
-	w := &Write{Write: protocol.Write{Key: "k", OpID: a.item.OpID, Value: a.item.Entry.Value, Retry: true}}
+	w := &Write{Key: "k", OpID: a.item.OpID, Value: a.item.Entry.Value, Retry: true}
 	a.execute(t.Context(), a.ns, []*Write{w})
 	require.NoError(t, w.Err)
 	e, ok := a.store.Peek(a.ns, "k")
@@ -151,7 +151,7 @@ func TestNewPrimaryWaitsForPreparedWrite(t *testing.T) {
 	for _, arrives := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
 			a := newWriterFixture(t, true)
-			before := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("before")}}
+			before := &Write{Key: "k", OpID: 1, Value: []byte("before")}
 			a.execute(t.Context(), a.ns, []*Write{before})
 			require.NoError(t, before.Err)
 
@@ -163,7 +163,7 @@ func TestNewPrimaryWaitsForPreparedWrite(t *testing.T) {
 			}
 			start := time.Now()
 			next := &Write{
-				Write: protocol.Write{Key: "k", OpID: 2, Value: []byte("next"), Cond: true, Base: before.version},
+				Key: "k", OpID: 2, Value: []byte("next"), Cond: true, Base: before.version,
 			}
 			a.execute(t.Context(), a.ns, []*Write{next})
 			require.LessOrEqual(t, time.Since(start), prepareTimeout+peer.MinBusyBackoff)
@@ -185,7 +185,7 @@ func TestNewPrimaryWaitsForPreparedWrite(t *testing.T) {
 func TestDelayedNewerWriteSupersedes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newWriterFixture(t, true)
-		own := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("own")}}
+		own := &Write{Key: "k", OpID: 1, Value: []byte("own")}
 		a.execute(t.Context(), a.ns, []*Write{own})
 		require.NoError(t, own.Err)
 		e, _ := a.store.Peek(a.ns, "k")
@@ -210,7 +210,7 @@ func TestDelayedNewerWriteSupersedes(t *testing.T) {
 func TestReassignVersionIgnoresTooLarge(t *testing.T) {
 	a := newWriterFixture(t, true)
 	s := new(localWrite)
-	a.initLocalWrite(s, a.ns, &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: make([]byte, 2<<20)}})
+	a.initLocalWrite(s, a.ns, &Write{Key: "k", OpID: 1, Value: make([]byte, 2<<20)})
 	require.False(t, a.assignVersion(s))
 	require.ErrorIs(t, s.write.Err, protocol.ErrTooLarge)
 	s.write.Err = nil
@@ -223,7 +223,7 @@ func TestReassignVersionIgnoresTooLarge(t *testing.T) {
 // primary.
 func TestConditionalWriteRequiresMatchingView(t *testing.T) {
 	a := newWriterFixture(t, true)
-	w := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("v"), Cond: true}}
+	w := &Write{Key: "k", OpID: 1, Value: []byte("v"), Cond: true}
 	writtenBy := func(digest uint64) bool {
 		body := w.Append(protocol.AppendWrites(nil, a.ns.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
 		a.ServeWrite(
@@ -274,7 +274,7 @@ func TestSupersededByRejectionReason(t *testing.T) {
 	later := func(a *writerFixture) version.Version { return a.local.HLC.Next() }
 	keep := func(*writerFixture) {}
 	overwrite := func(a *writerFixture) {
-		a.execute(t.Context(), a.ns, []*Write{{Write: protocol.Write{Key: "k", OpID: 2, Value: []byte("later")}}})
+		a.execute(t.Context(), a.ns, []*Write{{Key: "k", OpID: 2, Value: []byte("later")}})
 	}
 	evict := func(a *writerFixture) {
 		a.store.EvictVersion(a.ns, "k", a.store.CurrentVersion(a.ns, "k").Order, false)
@@ -301,7 +301,7 @@ func TestSupersededByRejectionReason(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := newWriterFixture(t, true)
-			a.execute(t.Context(), a.ns, []*Write{{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("own")}}})
+			a.execute(t.Context(), a.ns, []*Write{{Key: "k", OpID: 1, Value: []byte("own")}})
 			e, _ := a.store.Peek(a.ns, "k")
 			test.change(a)
 			by := version.OfWrite(later(a))

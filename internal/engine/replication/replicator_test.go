@@ -5,14 +5,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
 func TestSentSetSeparatesItemsMembersAndRoles(t *testing.T) {
-	replica := cluster.ReplicationTarget{Member: ring.Member{Incarnation: 1}}
+	replica := cluster.ReplicationTarget{Incarnation: 1}
 	previous := cluster.ReplicationTarget{Member: replica.Member, PreviousOwner: true}
-	other := cluster.ReplicationTarget{Member: ring.Member{Incarnation: 2}}
+	other := cluster.ReplicationTarget{Incarnation: 2}
 	const unsent, asPrevious, asReplica = 0, 1, 2 // by item%3
 	sent := make(sentSet)
 	for item := range 200 {

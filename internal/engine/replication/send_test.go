@@ -14,8 +14,8 @@ import (
 // so a borrowed value must be copied. Otherwise the last value is not copied.
 func TestRequestCopiesBorrowedValue(t *testing.T) {
 	ns := &store.Namespace{Name: "users"}
-	first := &Write{Write: protocol.Write{Key: "a", OpID: 1, Value: []byte("first")}}
-	last := &Write{Write: protocol.Write{Key: "b", OpID: 3, Value: []byte("last")}}
+	first := &Write{Key: "a", OpID: 1, Value: []byte("first")}
+	last := &Write{Key: "b", OpID: 3, Value: []byte("last")}
 	want := last.Append(first.Append(protocol.AppendWrites(nil, ns.Name, 99, 2)))
 
 	req := newWriteRequest(ns, []*Write{first, last}, 99)

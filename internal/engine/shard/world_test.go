@@ -47,7 +47,7 @@ func (w *world) logf(format string, args ...any) {
 
 func (w *world) join() {
 	id := uint64(len(w.nodes))
-	n := &node{w: w, id: id, m: New(id, 1), data: data{entries: [keys]int{-1, -1, -1}, watermark: -1}}
+	n := &node{w: w, id: id, m: New(id, 1), entries: [keys]int{-1, -1, -1}, watermark: -1}
 	var seed *node
 	// Occasionally a node finds no seed and forms its own cluster.
 	if alone := len(w.nodes) > 2 && w.rand.IntN(8) == 0; !alone {
@@ -178,9 +178,7 @@ func (w *world) sendRequests(n *node) {
 		if !n.reaches(o) {
 			continue
 		}
-		a := pendingResponse{to: n, Response: Response{
-			From: Member{ID: id, Rejoins: n.m.alive[id].rejoins}, Round: n.m.Round(0),
-		}}
+		a := pendingResponse{to: n, From: Member{ID: id, Rejoins: n.m.alive[id].rejoins}, Round: n.m.Round(0)}
 		if !o.view.IsWriteReplica(n.id, 0) || o.view.states[n.id].rejoins != n.view.states[n.id].rejoins {
 			if !w.noReplicaCheck {
 				continue

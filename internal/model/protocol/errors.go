@@ -197,8 +197,7 @@ func NormalizeLoadError(err error) error {
 // AsLocalError returns the first [LocalError] in err's tree, or nil if there is
 // none.
 func AsLocalError(err error) error {
-	var localErr LocalError
-	if errors.As(err, &localErr) {
+	if localErr, ok := errors.AsType[LocalError](err); ok {
 		return localErr
 	}
 	return nil
@@ -218,8 +217,8 @@ func (e *ResponseError) Unwrap() error { return e.Err }
 // retry on another member would fail in the same way. It returns nil if err is
 // not a ResponseError or if the peer was only temporarily unavailable.
 func DefinitiveError(err error) error {
-	var response *ResponseError
-	if !errors.As(err, &response) || errors.Is(err, ErrUnavailable) {
+	response, ok := errors.AsType[*ResponseError](err)
+	if !ok || errors.Is(err, ErrUnavailable) {
 		return nil
 	}
 	return response.Err

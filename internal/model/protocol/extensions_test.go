@@ -46,7 +46,7 @@ func TestUnknownFields(t *testing.T) {
 		},
 		"group": func(x wire.Extensions) (wire.Extensions, error) {
 			g := &Group{
-				Generation: 1, GroupSettings: GroupSettings{MinMembers: 1, Lease: time.Second},
+				Generation: 1, MinMembers: 1, Lease: time.Second,
 				Voters: []Voter{{Member: member}}, Extensions: x,
 			}
 			g, err := ReadGroup(g.Append(nil), anyAddr)

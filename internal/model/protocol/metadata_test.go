@@ -84,7 +84,7 @@ func TestInvalidTagsAreRejected(t *testing.T) {
 		require.Error(t, err)
 		_, err = readAllWrites(encodeWrites("c", 0, Write{Tags: tags}))
 		require.Error(t, err)
-		_, err = readFirstResult(encodeResult(Loaded{LoadPolicy: LoadPolicy{Tags: tags}}))
+		_, err = readFirstResult(encodeResult(Loaded{Tags: tags}))
 		require.Error(t, err)
 	}
 }
@@ -156,9 +156,11 @@ func TestPolicyRoundTrip(t *testing.T) {
 	_, err := ReadGet((&Get{Policy: ReadPolicy{Intent: RefreshNow + 1}}).Append(nil))
 	require.Error(t, err)
 
-	l := Loaded{Value: []byte("v"), TTL: -1, Expiry: 2 * time.Hour, Idle: time.Minute}
-	l.Inputs = Inputs{3 * time.Hour, []TagRow{{1, 2}}}
-	l.LoadPolicy = LoadPolicy{time.Second, 2 * time.Second, 3 * time.Second, 4 * time.Second, fullTags()}
+	l := Loaded{
+		Value: []byte("v"), TTL: -1, Expiry: 2 * time.Hour, Idle: time.Minute,
+		Inputs:     Inputs{3 * time.Hour, []TagRow{{1, 2}}},
+		LoadPolicy: LoadPolicy{time.Second, 2 * time.Second, 3 * time.Second, 4 * time.Second, fullTags()},
+	}
 	requireRoundTrip(t, l, encodeResult(l), readFirstResult)
 	l.LoadPolicy = LoadPolicy{RefreshAfter: -time.Second, StaleIfError: 1<<63 - 1}
 	l, err = readFirstResult(encodeResult(l))

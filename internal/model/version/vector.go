@@ -73,8 +73,8 @@ func Recent(vector []VectorEntry) []VectorEntry { return vector[max(len(vector)-
 
 // IndexOf returns the position of an origin in a version vector, or -1.
 func IndexOf(vector []VectorEntry, origin uint64) int {
-	for i := len(vector) - 1; i >= 0; i-- {
-		if vector[i].Origin == origin {
+	for i, v := range slices.Backward(vector) {
+		if v.Origin == origin {
 			return i
 		}
 	}

@@ -112,20 +112,12 @@ func Start(cfg Config) (*Gossip, error) {
 	}
 	// Memberlist has registered the local node, so it is now safe to deliver
 	// packets.
-	g.goFunc(g.receiveLoop)
-	g.goFunc(g.notifyLoop)
-	g.goFunc(g.resendSuspicionsLoop)
-	g.goFunc(g.reconnectLoop)
-	g.goFunc(g.sweepLoop)
+	g.wg.Go(g.receiveLoop)
+	g.wg.Go(g.notifyLoop)
+	g.wg.Go(g.resendSuspicionsLoop)
+	g.wg.Go(g.reconnectLoop)
+	g.wg.Go(g.sweepLoop)
 	return g, nil
-}
-
-func (g *Gossip) goFunc(f func()) {
-	g.wg.Add(1)
-	go func() {
-		defer g.wg.Done()
-		f()
-	}()
 }
 
 // loadMeta calls Config.Meta, validates the result and stores it in g.meta.

@@ -84,9 +84,8 @@ func (ms *Membership) checkOwnAddress(ctx context.Context) error {
 	if ms.addrVerified.Load() || ms.gossip.Load() == nil {
 		return nil
 	}
-	var refusal *mux.HandshakeError
 	err := ms.peers.Probe(ctx, ms.local.Incarnation, ms.local.Addr)
-	if errors.As(err, &refusal) && refusal.Code == mux.RefusedIncarnation {
+	if refusal, ok := errors.AsType[*mux.HandshakeError](err); ok && refusal.Code == mux.RefusedIncarnation {
 		return ownAddressError{protocol.Errorf("local address %s %w: %w", ms.local.Addr, errBadAdvertise, err)}
 	}
 	return nil

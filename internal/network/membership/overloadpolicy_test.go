@@ -118,7 +118,7 @@ func TestMaxAside(t *testing.T) {
 // TestRecall checks that only the oldest members stay aside if too many have stepped aside.
 func TestRecall(t *testing.T) {
 	member := func(id uint64, aside bool) protocol.NodeMeta {
-		return protocol.NodeMeta{Member: ring.Member{Incarnation: id, State: ring.Active}, Aside: aside}
+		return protocol.NodeMeta{Incarnation: id, State: ring.Active, Aside: aside}
 	}
 	for self, staysAside := range map[uint64]bool{1: true, 3: false} {
 		members := []protocol.NodeMeta{member(self, true), member(2, true), member(4, false)}

@@ -11,12 +11,12 @@ import (
 
 func TestReplacedMembersStayExcluded(t *testing.T) {
 	at := func(incarnation uint64, state ring.State) protocol.NodeMeta {
-		return protocol.NodeMeta{Member: ring.Member{Addr: "a:1", Incarnation: incarnation, State: state}}
+		return protocol.NodeMeta{Addr: "a:1", Incarnation: incarnation, State: state}
 	}
 	crashed := at(1, ring.Active)
 	next := at(2, ring.Active)
 	leaving := at(2, ring.Leaving)
-	other := protocol.NodeMeta{Member: ring.Member{Addr: "b:1", Incarnation: 3, State: ring.Leaving}}
+	other := protocol.NodeMeta{Addr: "b:1", Incarnation: 3, State: ring.Leaving}
 
 	var r replacedSet
 	left := func(listed ...protocol.NodeMeta) []protocol.NodeMeta { return r.filter(listed, 9) }

@@ -391,10 +391,10 @@ func TestReplyBytesAreLimited(t *testing.T) {
 // connection.
 func TestProtocolViolations(t *testing.T) {
 	request := func(call uint64, size uint64) wire.Frame {
-		return wire.Frame{Header: wire.Header{Kind: wire.KindRequest, Call: call, Fields: wire.Fields{BodySize: size}}}
+		return wire.Frame{Kind: wire.KindRequest, Call: call, Fields: wire.Fields{BodySize: size}}
 	}
 	chunk := func(call uint64, n int) wire.Frame {
-		return wire.Frame{Header: wire.Header{Kind: wire.KindChunk, Call: call}, Body: make([]byte, n)}
+		return wire.Frame{Kind: wire.KindChunk, Call: call, Body: make([]byte, n)}
 	}
 	block := func(ctx context.Context, _ Request, _ func(Reply) bool) Reply { <-ctx.Done(); return Reply{} }
 	for name, frames := range map[string][]wire.Frame{
@@ -404,7 +404,7 @@ func TestProtocolViolations(t *testing.T) {
 		"chunks exceed body size":     {request(1, 9), chunk(1, 5), chunk(1, 5)},
 		"empty chunk":                 {request(1, 9), chunk(1, 0)},
 		"announcing frame has a body": {{Header: request(1, 9).Header, Body: []byte("x")}},
-		"snapshot frame":              {{Header: wire.Header{Kind: wire.KindData}}},
+		"snapshot frame":              {{Kind: wire.KindData}},
 		"critical field in a packet":  nil,
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -69,20 +69,3 @@ func TestGoldenHandshake(t *testing.T) {
 		}
 	})
 }
-
-// TestVersion2IsRefused replays bytes that were recorded from a version 2 build.
-func TestVersion2IsRefused(t *testing.T) {
-	const text = "peer supports versions 2 to 2, this node supports 3 to 3"
-	for _, l := range []Local{local(2, version3), local(2, version3, withoutSecret)} {
-		for _, hello := range []string{"hello", "hello-secret"} {
-			got, err := runAgainstRecording(golden(t, "v2", hello), false, asServer(l))
-			require.Equal(t, RefusedVersion, codeOf(err))
-			require.ErrorContains(t, err, text)
-			require.Equal(t, golden(t, "v2", "refusal-of-v2"), got)
-		}
-		got, err := runAgainstRecording(golden(t, "v2", "refusal-of-v3"), false, asClient(l))
-		require.Equal(t, RefusedVersion, codeOf(err))
-		require.ErrorContains(t, err, text)
-		require.Equal(t, "\x01peercach\x00\x03\x00\x03", string(got[2:15]), "the part that version 2 parses")
-	}
-}

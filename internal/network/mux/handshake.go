@@ -517,8 +517,7 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 		if err := admit(client.id, remote.purpose); err != nil {
 			code := RefusedOther
 			text := err.Error()
-			var refusal *HandshakeError
-			if errors.As(err, &refusal) && refusal.Code != Broken {
+			if refusal, ok := errors.AsType[*HandshakeError](err); ok && refusal.Code != Broken {
 				code = refusal.Code
 				text = refusal.Text
 			}

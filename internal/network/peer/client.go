@@ -155,8 +155,8 @@ func ReserveReply(ctx context.Context, req *mux.Request, size int, progress func
 // IsPermanent reports whether err is a rejection, by the peer or by this node,
 // that would recur if the request were retried.
 func IsPermanent(err error) bool {
-	var remote *mux.RemoteError
-	if !errors.As(err, &remote) {
+	remote, ok := errors.AsType[*mux.RemoteError](err)
+	if !ok {
 		return errors.Is(err, mux.ErrTooLarge)
 	}
 	switch remote.Code {
@@ -182,18 +182,18 @@ func PermanentError(m ring.Member, err error) error {
 // IsTooLarge reports whether err means that a request or its reply is too large
 // to send.
 func IsTooLarge(err error) bool {
-	var remote *mux.RemoteError
+	remote, ok := errors.AsType[*mux.RemoteError](err)
 	return errors.Is(err, mux.ErrTooLarge) || errors.Is(err, ErrPageTooLarge) ||
-		(errors.As(err, &remote) && remote.Code == wire.CodeTooLarge)
+		(ok && remote.Code == wire.CodeTooLarge)
 }
 
 // IsSourceFailure reports whether err means that the source of a shard transfer
 // failed to serve a request or sent a malformed reply. Retrying immediately
 // will not help.
 func IsSourceFailure(err error) bool {
-	var remote *mux.RemoteError
+	remote, ok := errors.AsType[*mux.RemoteError](err)
 	return errors.Is(err, ErrMalformedPage) ||
-		(errors.As(err, &remote) && (remote.Code == wire.CodePanic ||
+		(ok && (remote.Code == wire.CodePanic ||
 			remote.Code == wire.CodeInternal ||
 			remote.Code == wire.CodeMalformed))
 }

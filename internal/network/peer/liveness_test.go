@@ -26,9 +26,9 @@ type script struct {
 
 func newScript(t *testing.T, wait Wait) *script {
 	return &script{
-		t:          t,
-		thresholds: thresholds{silence: 250 * ms, route: 500 * ms, hedgeDelay: 5 * ms, calls: 1, slowdown: 1},
-		call:       &waitState{Wait: wait},
+		t:       t,
+		silence: 250 * ms, route: 500 * ms, hedgeDelay: 5 * ms, calls: 1, slowdown: 1,
+		call: &waitState{Wait: wait},
 	}
 }
 

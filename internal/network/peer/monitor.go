@@ -50,7 +50,7 @@ type waiter struct {
 // watch enforces wait for a call to r. The call must use the returned context and
 // the waiter's onProgress, and must pass its error to the waiter's finish.
 func (p *Pool) watch(ctx context.Context, r *Peer, link *connector, wait Wait) (context.Context, *waiter) {
-	w := &waiter{waitState: waitState{Wait: wait}, p: p, r: r, link: link, start: time.Now()}
+	w := &waiter{Wait: wait, p: p, r: r, link: link, start: time.Now()}
 	if wait.Silence != 0 || wait.Limit != 0 || wait.Obsolete != nil {
 		ctx, w.cancel = context.WithCancelCause(ctx)
 	}

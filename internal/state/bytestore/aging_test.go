@@ -28,7 +28,7 @@ type fullStore struct {
 
 // newFullStore fills a Store and reads each entry the given number of times.
 func newFullStore(maxBytes int64, valueBytes, reads int) *fullStore {
-	f := &fullStore{storeModel: storeModel{s: New(Options{MaxBytes: maxBytes}), value: make([]byte, valueBytes)}}
+	f := &fullStore{s: New(Options{MaxBytes: maxBytes}), value: make([]byte, valueBytes)}
 	// Use fixed hash seeds, because the share of surviving entries varies with the seeds.
 	f.s.xor = 0
 	f.s.factor = 0xbf58476d1ce4e5b9 // as in splitmix64

@@ -72,12 +72,12 @@ func syntheticTraces(n int) map[string][]uint64 {
 	}
 	next := zipf(9, 1.05, 50_000)
 	var tr []uint64
-	for i := 0; i < n; i++ { // The set of popular keys shifts over time.
+	for i := range n { // The set of popular keys shifts over time.
 		tr = append(tr, next()+uint64(i/100_000)*500)
 	}
 	out["shifting"] = tr
 	tr = nil
-	for i := 0; i < n; i++ {
+	for i := range n {
 		if i%3 == 0 {
 			tr = append(tr, 1<<41+uint64(i/3%20_000))
 		} else {
@@ -86,7 +86,7 @@ func syntheticTraces(n int) map[string][]uint64 {
 	}
 	out["loop"] = tr
 	tr = nil
-	for i := 0; i < n; i++ {
+	for i := range n {
 		tr = append(tr, uint64(i%(n/10)))
 	}
 	out["only a loop"] = tr

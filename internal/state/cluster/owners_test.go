@@ -18,12 +18,10 @@ import (
 func TestNewMembersReceiveAllWrites(t *testing.T) {
 	member := func(incarnation uint64, state ring.State) protocol.NodeMeta {
 		return protocol.NodeMeta{
-			Member: ring.Member{
-				Addr:        fmt.Sprint(incarnation),
-				Incarnation: incarnation,
-				State:       state,
-				Weight:      1,
-			},
+			Addr:              fmt.Sprint(incarnation),
+			Incarnation:       incarnation,
+			State:             state,
+			Weight:            1,
 			ReplicationFactor: 1,
 			Algorithm:         ring.Algorithm,
 		}

@@ -14,9 +14,7 @@ import (
 func TestClusterVersion(t *testing.T) {
 	build := func(incarnation uint64, low, high uint16) protocol.NodeMeta {
 		return protocol.NodeMeta{
-			Member: ring.Member{
-				Incarnation: incarnation, Addr: fmt.Sprint("host:", incarnation), Weight: 1, State: ring.Active,
-			},
+			Incarnation: incarnation, Addr: fmt.Sprint("host:", incarnation), Weight: 1, State: ring.Active,
 			Algorithm: ring.Algorithm, Versions: protocol.Versions{Min: low, Max: high},
 		}
 	}

@@ -12,7 +12,7 @@ import (
 
 func member(incarnation uint64, addr, name string) protocol.NodeMeta {
 	return protocol.NodeMeta{
-		Member:            ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation},
+		Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation,
 		ReplicationFactor: 2,
 		Algorithm:         1,
 	}

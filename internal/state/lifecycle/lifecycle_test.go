@@ -54,7 +54,7 @@ func TestTransitions(t *testing.T) {
 // its target table.
 func tablesOf(t *testing.T, s State) (current, target bool) {
 	meta := protocol.NodeMeta{
-		Member: ring.Member{Addr: "a", Incarnation: 1, Weight: 1}, ReplicationFactor: 2, Algorithm: ring.Algorithm,
+		Addr: "a", Incarnation: 1, Weight: 1, ReplicationFactor: 2, Algorithm: ring.Algorithm,
 	}
 	s.Describe(&meta)
 	received, err := protocol.DecodeNodeMeta(1, meta.Encode(), func(string) error { return nil })

@@ -4,6 +4,7 @@ import (
 	"container/list"
 	"math/rand/v2"
 	"runtime"
+	"slices"
 	"strconv"
 	"sync/atomic"
 	"testing"
@@ -52,8 +53,8 @@ func stoppedClock() time.Duration { return time.Second }
 // 128-byte value and the given expiry time.
 func benchNear(keys []testKey, expires time.Duration, now func() time.Duration) *typedCache[[]byte] {
 	n := newTyped[[]byte](256<<20, now)
-	for i := len(keys) - 1; i >= 0; i-- {
-		k := keys[i]
+	for _, k := range slices.Backward(keys) {
+
 		n.Put(k.hash, k.key, make([]byte, 128), n.Generation(k.hash), Copy{Size: 128, Expires: expires})
 	}
 	return n

@@ -40,8 +40,7 @@ func resultOf(key string, values map[string]string, err error) (string, error) {
 
 // errorOf returns the error for one key of a batch call that returned err.
 func errorOf(key string, err error) error {
-	var failed *peercache.KeysError
-	if errors.As(err, &failed) {
+	if failed, ok := errors.AsType[*peercache.KeysError](err); ok {
 		return failed.Errs[key]
 	}
 	return err

@@ -153,6 +153,7 @@ func RequireLarge(t *testing.T, cache *peercache.Cache[string], key, value strin
 	require.True(t, v == value, "value mismatch: got %d bytes, want %d", len(v), len(value))
 }
 
+// NumberedKeys returns the keys that consist of prefix and a number from 0 to count-1.
 func NumberedKeys(prefix string, count int) (keys []string) {
 	for i := range count {
 		keys = append(keys, fmt.Sprint(prefix, i))

@@ -32,6 +32,7 @@ func (d *EventLog) Drain() []string {
 	return lines
 }
 
+// Events returns the callbacks that record events in the log.
 func (d *EventLog) Events() *peercache.Events {
 	return &peercache.Events{
 		MemberJoined: func(m peercache.Member) { d.add("%s joined, %s", m.Name, m.State) },

@@ -271,8 +271,7 @@ func (r *caller) ifVersion(ctx context.Context, key, value string) {
 // errorsByKey splits the error of a batch call into one error per key.
 func errorsByKey(err error, keys []string) map[string]error {
 	errs := make(map[string]error)
-	var keysErr *peercache.KeysError
-	if errors.As(err, &keysErr) {
+	if keysErr, ok := errors.AsType[*peercache.KeysError](err); ok {
 		return keysErr.Errs
 	}
 	for _, k := range keys {

@@ -173,8 +173,7 @@ func (w *World) finalRead(ctx context.Context, m *member, k [2]string) {
 // leakedGoroutines waits for the current synctest bubble to become idle and
 // returns the stacks of its other goroutines, or "" if there are none.
 func leakedGoroutines() string {
-	time.Sleep(time.Minute)
-	synctest.Wait()
+	synctest.Sleep(time.Minute)
 	buf := make([]byte, 32<<10)
 	n := runtime.Stack(buf, false)
 	_, bubble, ok := strings.Cut(string(buf[:n]), "synctest bubble ")

@@ -101,7 +101,7 @@ func TestMessageEmbeddedBesideLock(t *testing.T) {
 		Mutex sync.Mutex
 		usual[struct{}]
 	}
-	written := &locked{usual: usual[struct{}]{XXX_presence: [1]uint32{2}}}
+	written := &locked{XXX_presence: [1]uint32{2}}
 	require.NotContains(t, string(encode(t, written)), "XXX_presence")
 	require.Equal(t, written, convert[*locked](t, written))
 }
