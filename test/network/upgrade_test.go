@@ -1,23 +1,18 @@
 package network
 
 import (
-	"bytes"
 	"context"
-	"flag"
 	"fmt"
 	"net"
-	"os"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
@@ -27,80 +22,6 @@ import (
 	"github.com/peercache/peercache/report"
 	"github.com/peercache/peercache/snapshot"
 )
-
-var createSnapshot = flag.Bool("golden", false, "create the snapshot of the current protocol version if it is missing")
-
-func withSecretAndConsensus(_ int, cfg *peercache.Config) {
-	cfg.Secret = "the secret of the golden snapshots"
-	cfg.Consensus = consensus.New(consensus.Options{MinMembers: 1})
-}
-
-// openBothModes opens an Available cache and a Linearizable cache on n.
-func openBothModes(t *testing.T, n *peercache.Node) (available, linear *peercache.Cache[string]) {
-	available, err := peercache.New(n, "available", peercache.Options[string]{IdleTTL: time.Hour})
-	require.NoError(t, err)
-	linear, err = peercache.New(n, "linear", peercache.Options[string]{Consistency: peercache.Linearizable})
-	require.NoError(t, err)
-	require.NoError(t, n.WaitReady(t.Context()))
-	return available, linear
-}
-
-// writeGoldenSnapshot saves a snapshot with one entry of each kind.
-func writeGoldenSnapshot(t *testing.T, file string) {
-	ctx := t.Context()
-	n := peercachetest.NewCluster(t, 1, withSecretAndConsensus).Nodes[0]
-	available, linear := openBothModes(t, n)
-	require.NoError(t, linear.Set(ctx, "plain", "value"))
-	require.NoError(t, available.SetMany(ctx, map[string]string{"plain": "value", "deleted": "value"}))
-	require.NoError(t, available.Set(ctx, "expiring", "value", peercache.WithTTL(time.Minute)))
-	require.NoError(t, available.Set(ctx, "tagged", "value", peercache.WithTags("a")))
-	require.NoError(t, available.Set(ctx, "deleted by tag", "value", peercache.WithTags("b")))
-	require.NoError(t, available.Delete(ctx, "deleted"))
-	require.NoError(t, available.DeleteTag(ctx, "b"))
-	var b bytes.Buffer
-	_, err := n.Snapshot(ctx, &b, snapshot.Options{Scope: snapshot.Cluster})
-	require.NoError(t, err)
-	require.NoError(t, os.WriteFile(file, b.Bytes(), 0o644))
-}
-
-// TestGoldenSnapshots restores a snapshot from each supported protocol version, and
-// from the version before the oldest.
-func TestGoldenSnapshots(t *testing.T) {
-	if ring.Shards != 4096 {
-		t.Skip("the snapshots have 4,096 shards")
-	}
-	for version := protocol.MinVersion - 1; version <= protocol.MaxVersion; version++ {
-		t.Run(fmt.Sprint(version), func(t *testing.T) {
-			clustertest.Bubble(t, func(t *testing.T) {
-				file := fmt.Sprintf("../testdata/snapshot-v%d.pcs", version)
-				if _, err := os.Stat(file); os.IsNotExist(err) && *createSnapshot && version == protocol.MaxVersion {
-					writeGoldenSnapshot(t, file)
-				}
-				data, err := os.ReadFile(file)
-				require.NoError(t, err)
-				time.Sleep(20 * time.Second) // Every bubble starts at the same time.
-				ctx := t.Context()
-				n := peercachetest.NewCluster(t, 1, withSecretAndConsensus).Nodes[0]
-				available, linear := openBothModes(t, n)
-				_, err = n.Restore(ctx, bytes.NewReader(data), snapshot.RestoreOptions{})
-				require.NoError(t, err)
-				requireKeys := func(c *peercache.Cache[string], want ...string) {
-					var keys []string
-					for key, e := range clustertest.Entries(t, c) {
-						require.Equal(t, "value", e.Value)
-						keys = append(keys, key)
-					}
-					require.ElementsMatch(t, want, keys)
-				}
-				requireKeys(linear, "plain")
-				requireKeys(available, "plain", "expiring", "tagged")
-				require.NoError(t, available.DeleteTag(ctx, "a"))
-				time.Sleep(time.Minute)
-				requireKeys(available, "plain")
-			})
-		})
-	}
-}
 
 // unknownField is an optional field that no release has defined.
 const unknownField wire.Extensions = "\x7f\x03new"

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/testing/baseline"
 )
 
 // unknownField is an optional field that only the next release defines.
@@ -116,6 +117,21 @@ func buildMember(t *testing.T, patches []patch) string {
 	output, err := build.CombinedOutput()
 	require.NoError(t, err, "cannot build testdata/member with %d patches:\n%s", len(patches), output)
 	return binary
+}
+
+// buildReleasedMember builds testdata/member with the last release, and returns the
+// binary's path.
+func buildReleasedMember(t *testing.T) string {
+	t.Helper()
+	dir := filepath.Join(baseline.Checkout(t), "test/process/testdata/member")
+	source, err := os.ReadFile("testdata/member/main.go")
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "main.go"), source, 0o644))
+	build := exec.Command("go", "build", "-trimpath", "-o", "member", "main.go")
+	build.Dir = dir
+	output, err := build.CombinedOutput()
+	require.NoError(t, err, "cannot build testdata/member with release %s:\n%s", baseline.Version, output)
+	return filepath.Join(dir, "member")
 }
 
 // TestNextReleasePatchesApply finds outdated patches without the cost of a build.

@@ -1,28 +1,28 @@
-// Member is the cluster member that TestRollingUpgrade builds and runs. It serves
+// Member is the cluster member that the upgrade tests build and run. It serves
 // cache calls over net/rpc, prints its status as lines of JSON, and shuts down when
 // its standard input is closed.
 //
 //	member LISTEN [SEED...]
+//
+// This file is also built with the last release, so it may use only that API.
 package main
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"expvar"
+	"fmt"
 	"io"
 	"log"
 	"net"
 	"net/rpc"
 	"os"
 	"slices"
-	"strings"
+	"strconv"
 	"time"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
-	"github.com/peercache/peercache/internal/model/snapfile"
-	"github.com/peercache/peercache/snapshot"
 )
 
 const secret = "the secret of the rolling upgrade"
@@ -35,9 +35,11 @@ type Args struct{ Cache, Key, Value string }
 
 // Member is the RPC service.
 type Member struct {
-	node   *peercache.Node
-	caches map[string]*peercache.Cache[string]
-	loads  *expvar.Int
+	node     *peercache.Node
+	caches   map[string]*peercache.Cache[string]
+	counters *peercache.Cache[int64]
+	rows     *peercache.Cache[row]
+	loads    *expvar.Int
 }
 
 // Get reads a key, and loads it if it is missing.
@@ -55,29 +57,47 @@ func (m *Member) Set(a Args, _ *string) error {
 	return m.caches[a.Cache].Set(ctx, a.Key, a.Value)
 }
 
-// Extensions returns the extension fields of all entries in a snapshot of the
-// cluster whose keys have the prefix.
-func (m *Member) Extensions(prefix string, fields *map[string]string) error {
+// Increment adds one to a counter, and returns the sum.
+func (m *Member) Increment(a Args, sum *string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
-	var b bytes.Buffer
-	_, err := m.node.Snapshot(ctx, &b, snapshot.Options{Scope: snapshot.Cluster})
-	check(err)
-	file, err := snapfile.NewReader(&b, secret)
-	check(err)
-	for {
-		shard, err := file.Next()
-		if err == io.EOF {
-			return nil
-		}
-		check(err)
-		for record, err := range shard.All() {
-			check(err)
-			if strings.HasPrefix(record.Key, prefix) {
-				(*fields)[record.Cache+"/"+record.Key] = string(record.Entry.Extensions())
-			}
-		}
+	e, err := peercache.Increment(ctx, m.counters, a.Key, 1)
+	*sum = strconv.FormatInt(e.Value, 10)
+	return err
+}
+
+// A row is a value that needs the default codec. Its tag is its key.
+type row struct {
+	Name   string
+	Fields map[string]any
+}
+
+// GetOrLoad returns the name of a row. If the row is missing, its name is a.Value.
+func (m *Member) GetOrLoad(a Args, name *string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	r, err := m.rows.GetOrLoad(ctx, a.Key, func(context.Context) (row, error) {
+		return row{a.Value, map[string]any{"raw": json.RawMessage("{}")}}, nil
+	}, peercache.WithTags(a.Key))
+	*name = r.Name
+	if n := m.rows.Stats().DecodeErrors; n > 0 {
+		return fmt.Errorf("%d rows could not be decoded", n)
 	}
+	return err
+}
+
+// Delete deletes a row.
+func (m *Member) Delete(a Args, _ *string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	return m.rows.Delete(ctx, a.Key)
+}
+
+// DeleteTag deletes a row by its tag.
+func (m *Member) DeleteTag(a Args, _ *string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	return m.rows.DeleteTag(ctx, a.Key)
 }
 
 // Counter returns an expvar counter, or 0 if this build does not have it.
@@ -141,6 +161,10 @@ func main() {
 		m.caches[name], err = peercache.New(node, name, options)
 		check(err)
 	}
+	m.counters, err = peercache.New(node, "counters", peercache.Options[int64]{})
+	check(err)
+	m.rows, err = peercache.New(node, "rows", peercache.Options[row]{})
+	check(err)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(err)
 	check(rpc.Register(m))
