@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path"
+	"reflect"
 	"regexp"
 	"slices"
 	"strings"
@@ -34,6 +35,11 @@ type Edit struct {
 
 // Position returns the place where m is defined, as FILE:LINE.
 func (m *Mutation) Position() string { return fmt.Sprint(m.File, ":", m.Line) }
+
+// IsEquivalent reports whether other makes the same edits as m, and has the same test.
+func (m *Mutation) IsEquivalent(other *Mutation) bool {
+	return reflect.DeepEqual(m.Test, other.Test) && reflect.DeepEqual(m.Edits, other.Edits)
+}
 
 // Apply returns the mutated contents of the files that m edits, keyed by path.
 // It does not change module, which holds the source files.

@@ -28,7 +28,7 @@ file ../b/limit.go
 
 func exampleModule(t *testing.T) (fstest.MapFS, []*Mutation) {
 	module := fstest.MapFS{
-		"a/" + DataFile:           {Data: []byte(exampleData)},
+		"a/" + dataFile:           {Data: []byte(exampleData)},
 		"a/sum.go":                {Data: []byte("{\n\tif sum > limit {\n\t\treturn errLimit\n\t}\n}\n")},
 		"b/limit.go":              {Data: []byte("const limit = 100\n")},
 		"test/sums/sum_test.go":   {Data: []byte("\nfunc TestSum(")},
@@ -60,9 +60,9 @@ func TestSelect(t *testing.T) {
 	for selector, want := range map[string][]*Mutation{
 		".":                       all,
 		"./b/":                    all,
-		"a/" + DataFile:           all,
-		"a/" + DataFile + ":12":   all[1:],
-		"a/" + DataFile + ":1":    nil,
+		"a/" + dataFile:           all,
+		"a/" + dataFile + ":12":   all[1:],
+		"a/" + dataFile + ":1":    nil,
 		"a/sum.go":                all[:1],
 		"a/sum":                   nil,
 		"test/sums/limit_test.go": all[1:],

@@ -9,8 +9,11 @@ import (
 	"strings"
 )
 
-// DataFile is the path of a package's mutations, relative to the package.
-const DataFile = "testdata/mutations.txt"
+// dataFile is the path of a package's mutations, relative to the package.
+const dataFile = "testdata/mutations.txt"
+
+// IsDataFile reports whether a path is that of a package's mutations.
+func IsDataFile(name string) bool { return strings.HasSuffix("/"+name, "/"+dataFile) }
 
 // Load returns the mutations of all packages of a module.
 func Load(module fs.FS) (all []*Mutation, err error) {
@@ -20,7 +23,7 @@ func Load(module fs.FS) (all []*Mutation, err error) {
 			return err
 		case entry.IsDir() && (strings.HasPrefix(entry.Name(), ".") || entry.Name() == "node_modules"):
 			return fs.SkipDir
-		case !strings.HasSuffix("/"+name, "/"+DataFile):
+		case !IsDataFile(name):
 			return nil
 		}
 		text, err := fs.ReadFile(module, name)
@@ -96,7 +99,8 @@ func (p *dataParser) add(keyword, rest string) error {
 		return nil
 	}
 	m := p.mutations[len(p.mutations)-1]
-	switch last := len(m.Edits) - 1; keyword {
+	last := len(m.Edits) - 1
+	switch keyword {
 	case "test":
 		words := strings.Fields(rest)
 		if len(words) < 2 {
@@ -104,7 +108,7 @@ func (p *dataParser) add(keyword, rest string) error {
 		}
 		m.Test = Test{Dir: path.Clean(words[0]), Pattern: words[1], Flags: words[2:]}
 	case "file":
-		m.Edits = append(m.Edits, Edit{File: path.Join(strings.TrimSuffix(p.file, DataFile), rest)})
+		m.Edits = append(m.Edits, Edit{File: path.Join(strings.TrimSuffix(p.file, dataFile), rest)})
 	case "-":
 		m.Edits[last].Old = append(m.Edits[last].Old, rest)
 	case "+":

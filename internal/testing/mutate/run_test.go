@@ -32,7 +32,7 @@ func loadAll(t *testing.T) []*Mutation {
 }
 
 // name returns the package and the rule of m.
-func (m *Mutation) name() string { return strings.TrimSuffix(m.File, DataFile) + m.Rule }
+func (m *Mutation) name() string { return strings.TrimSuffix(m.File, dataFile) + m.Rule }
 
 // mutatedFiles returns the contents of the files that m edits, keyed by absolute path.
 func mutatedFiles(t *testing.T, m *Mutation) map[string][]byte {
