@@ -1,6 +1,6 @@
 # Runs the checks that every change needs: the gate, and the slower checks of the changed
-# files. Further jobs run the quick tests on macOS and Windows. The long runs are in
-# nightly.yml.
+# files. Further jobs run the quick tests on macOS and Windows. nightly.yml runs all
+# other checks.
 name: CI
 on:
   push:
@@ -18,7 +18,10 @@ jobs:
   changed:
     uses: ./.github/workflows/run.yml
     with:
-      arguments: changed ${{ github.event.pull_request.base.sha || github.event.before }}
+      # The commit before a first push or a forced push is not in the history.
+      arguments: >-
+        changed ${{ github.event.pull_request.base.sha ||
+        ((github.event.created || github.event.forced) && 'HEAD~') || github.event.before }}
   system:
     name: quick tests (${{ matrix.os }})
     runs-on: ${{ matrix.os }}

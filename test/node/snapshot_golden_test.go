@@ -26,8 +26,9 @@ var createGolden = flag.Bool("golden", false, "create the missing snapshots of t
 const firstSnapshotVersion = 2
 
 // eachGolden calls test with the snapshots of one kind, in a bubble for each file.
-// Each protocol version from first on must have a file in test/testdata. A file is
-// never rewritten; with -golden, write creates the file of the current version.
+// Each protocol version from first on must have the file KIND-vN.pcs in test/testdata,
+// and may have further files KIND-vN-*.pcs. A file is never rewritten; with -golden,
+// write creates the file of the current version.
 func eachGolden(t *testing.T, kind string, first int, write func(*testing.T) []byte, test func(*testing.T, []byte)) {
 	if ring.Shards != 4096 {
 		t.Skip("the snapshots have 4,096 shards")

@@ -12,7 +12,7 @@ import (
 )
 
 // A basicIndex holds the types that an interface may hold. A value in an
-// interface is stored with the name of its type.
+// interface is stored with the name of its type, unless naturalType implies it.
 type basicIndex struct {
 	byName map[string]*layout
 	byType map[reflect.Type]namedLayout
@@ -40,7 +40,7 @@ var basicLayouts = sync.OnceValue(func() basicIndex {
 		"map[string]interface {}": map[string]any{},
 		"map[string]string":       map[string]string{},
 		"json.Number":             json.Number(""),
-		"jsontext.Value":          json.RawMessage{},
+		"jsontext.Value":          json.RawMessage{}, // an alias of that type
 		"time.Time":               time.Time{},
 		"time.Duration":           time.Duration(0),
 		"big.Int":                 big.Int{},

@@ -26,8 +26,8 @@ func (c change) checks(repo fs.FS) (checks []string, err error) {
 		if mutate.IsDataFile(file) {
 			continue // Only its new and edited mutations run.
 		}
-		selectors = append(selectors, file)
-		if dir, ok := packageOf(repo, file); ok {
+		selectors = append(selectors, mutationSelector(file))
+		if dir, ok := testDirOf(repo, file); ok {
 			checks = append(checks, testsOf(repo, dir))
 		}
 		r, _ := t.find(file)
@@ -49,6 +49,15 @@ func (c change) checks(repo fs.FS) (checks []string, err error) {
 	return slices.Compact(checks), nil
 }
 
+// mutationSelector returns the path whose mutations a change of file needs. The checkers of
+// the simulation are not in the file that declares its test, so a test tool counts as a whole.
+func mutationSelector(file string) string {
+	if strings.HasPrefix(file, "internal/testing/") {
+		return path.Dir(file)
+	}
+	return file
+}
+
 // mutations returns the mutations of the files, and the new and edited mutations.
 func (c change) mutations(repo fs.FS, files []string) ([]*mutate.Mutation, error) {
 	all, err := mutate.Load(repo)
@@ -64,27 +73,33 @@ func (c change) mutations(repo fs.FS, files []string) ([]*mutate.Mutation, error
 	return selected, err
 }
 
-// packageOf returns the directory of the package or module that a file belongs to. It
-// returns false for documentation, for the settings in the root, and for a deleted package.
-func packageOf(repo fs.FS, file string) (dir string, ok bool) {
+// testDirOf returns the directory of the package or nested module that a file belongs to. It
+// returns false for documentation, for the settings in the root, and if there is nothing to test.
+func testDirOf(repo fs.FS, file string) (dir string, ok bool) {
 	dir = path.Dir(file)
 	if owner, _, found := strings.Cut("/"+file, "/testdata/"); found {
 		dir = path.Join(".", owner)
 	} else if path.Ext(file) == ".md" || (dir == "." && path.Ext(file) != ".go") {
 		return "", false
 	}
-	return dir, exists(repo, path.Join(dir, "*.go")) || exists(repo, path.Join(dir, "go.mod"))
+	return dir, moduleOf(repo, dir) != "." || exists(repo, path.Join(dir, "*_test.go"))
 }
 
 // testsOf returns the check that runs the tests in a directory. A nested module is small,
 // so all of its tests run.
 func testsOf(repo fs.FS, dir string) string {
-	for module := dir; module != "."; module = path.Dir(module) {
-		if exists(repo, path.Join(module, "go.mod")) {
-			return "module ./" + module
-		}
+	if module := moduleOf(repo, dir); module != "." {
+		return "module ./" + module
 	}
 	return strings.TrimSuffix("package ./"+dir, "/.")
+}
+
+// moduleOf returns the directory of the module that contains dir.
+func moduleOf(repo fs.FS, dir string) string {
+	for dir != "." && !exists(repo, path.Join(dir, "go.mod")) {
+		dir = path.Dir(dir)
+	}
+	return dir
 }
 
 // exists reports whether a file matches the pattern.

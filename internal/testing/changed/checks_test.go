@@ -14,6 +14,7 @@ import (
 const (
 	firstRule  = "rule first\ntest test/sums TestSum\nfile sum.go\n- a\n"
 	secondRule = "rule second\ntest lib TestLimit\nfile limit.go\n- b\n"
+	thirdRule  = "rule third\ntest internal/testing/sim TestSeeds\nfile old.go\n- c\n"
 )
 
 // newRepo enters a new repository with one commit, which has the tag "base".
@@ -22,17 +23,18 @@ func newRepo(t *testing.T) {
 	t.Chdir(t.TempDir())
 	t.Setenv("GIT_CONFIG_GLOBAL", os.DevNull)
 	for file, text := range map[string]string{
-		tableFile:                    "# A comment.\nlib/*_test.go | |\nlib | sums | process\nmod | | api\n",
-		"README.md":                  "",
-		"root.go":                    "",
-		"lib/sum.go":                 "a",
-		"lib/limit.go":               "b",
-		"lib/limit_test.go":          "\nfunc TestLimit(",
-		"lib/testdata/mutations.txt": firstRule + secondRule,
-		"mod/go.mod":                 "",
-		"mod/sub/sub.go":             "",
-		"other/other.go":             "other",
-		"test/sums/sum_test.go":      "\nfunc TestSum(",
+		tableFile:                        "# A comment.\nlib/*_test.go | |\nlib | sums | process\nmod | | api\n",
+		"README.md":                      "",
+		"root_test.go":                   "",
+		"lib/sum.go":                     "a",
+		"lib/limit.go":                   "b",
+		"lib/limit_test.go":              "\nfunc TestLimit(",
+		"lib/testdata/mutations.txt":     firstRule + secondRule + thirdRule,
+		"mod/go.mod":                     "",
+		"mod/sub/sub.go":                 "",
+		"other/other_test.go":            "other",
+		"internal/testing/sim/a_test.go": "\nfunc TestSeeds(",
+		"test/sums/sum_test.go":          "\nfunc TestSum(",
 	} {
 		write(t, file, text)
 	}
@@ -76,6 +78,8 @@ func TestChecksOfOneFile(t *testing.T) {
 		{"mod/sub/sub.go", "x", "module ./mod; stage api"},
 		{"mod/go.mod", "x", "module ./mod; stage api"},
 		{"root.go", "x", "package ."},
+		{"untested/main.go", "", ""},
+		{"internal/testing/sim/check.go", "", mutation + "9; package ./internal/testing/sim"},
 		{"README.md", "x", ""},
 		{"lib/testdata/mutations.txt", secondRule + firstRule, ""},
 		{"lib/testdata/mutations.txt", firstRule + secondRule + "+ c", mutation + "5"},

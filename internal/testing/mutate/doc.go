@@ -8,9 +8,9 @@
 //
 // The mutations of a package are in its file testdata/mutations.txt:
 //
-//	# Only about one run in six depends on this rule.
+//	# A comment.
 //	rule exited members do not count
-//	test test/membership TestMinority -test.count=20
+//	test test/network TestMinorityGivesNoWrongAnswer
 //	file minsize.go
 //	- !ms.peers.Find(id).HasExited()
 //	+ true
@@ -18,9 +18,10 @@
 // A mutation has these lines, in this order:
 //
 //   - "rule" states the rule, and is unique within the file.
-//   - "test" names a package's directory relative to the module root, a pattern
-//     for -test.run, and any further flags of the test binary. The test must fail
-//     with the mutation, and pass without it.
+//   - "test" names a package of the root module by its directory ("." for the
+//     root), a pattern without spaces for -test.run, and any further flags, such
+//     as -test.count=20. The test must fail with the mutation, and pass without
+//     it. It runs with PEERCACHE_TESTS=all, and without the race detector.
 //   - "file" starts an edit, and names a source file relative to the package. A
 //     mutation may have several edits, which are applied in order.
 //   - The lines that start with "-" hold the old text, which must occur exactly
@@ -29,5 +30,6 @@
 //   - The lines that start with "+" hold the new text. Without them, the edit
 //     deletes the old text.
 //
-// Empty lines and lines that start with "#" are ignored.
+// Empty lines and lines that start with "#" are ignored. The mutated code must
+// compile, so it cannot leave a variable or an import unused.
 package mutate

@@ -120,7 +120,7 @@ func (b *builder) binary(t *testing.T, pkg string) string {
 	defer b.mu.Unlock()
 	path := filepath.Join(b.dir, pkg, "mutant.test")
 	if _, err := os.Stat(path); err != nil {
-		build := exec.Command("go", "test", "-c", "-vet=off", "-gcflags=./...=-dwarf=false", "-ldflags=-s",
+		build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s",
 			"-overlay", filepath.Join(b.dir, "overlay.json"), "-o", path, pkg)
 		build.Dir = root
 		out, err := build.CombinedOutput()
