@@ -252,7 +252,7 @@ func TestScaleDownCopiesOnlyWhatFits(t *testing.T) {
 		gate    func(testing.TB)
 		// loadsWithFullCopy is the share of the reads that load if transfers skip nothing.
 		loadsWithFullCopy float64
-	}{{10, long.Medium, 0.396}, {4, long.Test, 0.286}} {
+	}{{10, long.Bulk, 0.396}, {4, long.Test, 0.286}} {
 		t.Run(fmt.Sprint(tc.members, " to 3"), func(t *testing.T) {
 			tc.gate(t)
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -294,7 +294,7 @@ func TestScaleDownThatIsCutShortLosesNoSession(t *testing.T) {
 	}{
 		{10, 3, 10 * time.Second, long.Test},
 		{10, 3, 3 * time.Second, long.Test},
-		{8, 2, 7 * time.Second, long.Medium},
+		{8, 2, 7 * time.Second, long.Bulk},
 	} {
 		t.Run(fmt.Sprint(tc.members, " to ", tc.survivors, " in ", tc.grace), func(t *testing.T) {
 			tc.gate(t)
@@ -320,7 +320,7 @@ func TestScaleDownThatIsCutShortLosesNoSession(t *testing.T) {
 // Member 2 replaces the paused member 0, and so has every write. It must keep its temporary
 // copies until member 0 has caught up, although it is full, because it gains no shards.
 func TestFullTemporaryOwnerKeepsSessionsForReturningMember(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	const maxBytes = 16 << 20
 	// Over the slow link, member 0 may have copied the sessions by the time of the crash.
 	for name, tt := range map[string]struct{ isStalled, isDeclaredDead bool }{

@@ -41,7 +41,7 @@ func (c *serviceCluster) newLoadingCaches(name string, o peercache.Options[strin
 // Six full members shrink to two. Both the frequently read rows and the values of a cache
 // within its MinBytes must arrive, although nobody reads that cache.
 func TestScaleDownKeepsFrequentlyReadAndReservedValues(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const members, maxBytes = 6, 4 << 20
 		c := newServiceCluster(t, members, 0, withMaxBytes(maxBytes))
@@ -270,7 +270,7 @@ var membershipChanges = map[string]func(*serviceCluster){
 // forEachShape runs a test for each cluster shape and each of the named membership changes.
 // Only the first shape and change are a medium test.
 func forEachShape(t *testing.T, changes []string, test func(t *testing.T, s clusterShape, change string)) {
-	long.Medium(t)
+	long.Bulk(t)
 	for i, s := range clusterShapes {
 		for j, change := range changes {
 			t.Run(fmt.Sprint(s.name, "/", change), func(t *testing.T) {

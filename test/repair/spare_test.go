@@ -98,7 +98,7 @@ func (c *fullCluster) requireAtRest() {
 // Five members serve loaded values that exceed their memory. The replicas must give up
 // their copies of the rarely read values, and keep their copies of the hot keys.
 func TestFullCacheEvictsSpareCopiesFirst(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	synctest.Test(t, func(t *testing.T) {
 		const keys, hotKeys = 12_000, 100
 		c := newFullCluster(t, 5, 32<<20, 15_000, peercache.Options[string]{})
@@ -121,7 +121,7 @@ func TestFullCacheEvictsSpareCopiesFirst(t *testing.T) {
 
 // The data take 55% of the memory, so they fit once but not twice.
 func TestDataThatFitsOnceIsNotReloaded(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	const members, room = 3, 8 << 20
 	for _, size := range []int{4000, 40_000} {
 		for _, limits := range []struct{ node, cache int64 }{{room, 0}, {256 << 20, room}} {
@@ -141,7 +141,7 @@ func TestDataThatFitsOnceIsNotReloaded(t *testing.T) {
 
 // A replica must fetch the spare copies that it has evicted before it becomes the primary.
 func TestDeployKeepsValuesWithoutSpareCopies(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	const maxBytes, size = 8 << 20, 4000
 	for _, members := range []int{2, 5} {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
@@ -221,7 +221,7 @@ func TestPromotionFetchesOnlyLoadedValues(t *testing.T) {
 
 // With bounded loads, a join also changes some primaries among the old members.
 func TestGrowthKeepsValuesWithoutSpareCopies(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	synctest.Test(t, func(t *testing.T) {
 		const members, maxBytes, size = 4, 8 << 20, 4000
 		c := newFullCluster(t, members, maxBytes, size, peercache.Options[string]{})
@@ -237,7 +237,7 @@ func TestGrowthKeepsValuesWithoutSpareCopies(t *testing.T) {
 
 // The fetch from an overloaded primary goes on after that member has stepped aside.
 func TestOverloadedMemberHandsOverValuesWithoutSpareCopies(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	synctest.Test(t, func(t *testing.T) {
 		const members, maxBytes, size = 5, 8 << 20, 4000
 		c := newFullCluster(t, members, maxBytes, size, peercache.Options[string]{})
@@ -286,7 +286,7 @@ func TestPromotionCompletesShardCopiedFromReplica(t *testing.T) {
 // A cache that fits fills its store with expired entries sooner or later. They must not
 // displace the spare copies.
 func TestExpiredValuesDoNotDisplaceSpareCopies(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	const members, room, size, perRound = 2, 4 << 20, 1500, 300
 	for _, limits := range []struct{ node, cache int64 }{{room, 0}, {256 << 20, room}} {
 		t.Run(fmt.Sprint(limits.cache), func(t *testing.T) {

@@ -102,7 +102,7 @@ func TestJoinCopiesSessionsFirst(t *testing.T) {
 }
 
 func TestHandoffCopiesSessionsFirst(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newNarrowCluster(t, 2+sourceCount)
 		rows := c.fillForTransfer(0)
@@ -117,7 +117,7 @@ func TestHandoffCopiesSessionsFirst(t *testing.T) {
 
 // The sessions of the second step must not wait for the rows of the first step.
 func TestSessionsOfLaterLeaversOvertakeRows(t *testing.T) {
-	long.Medium(t)
+	long.Bulk(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newNarrowCluster(t, 2+sourceCount)
 		rows := c.fillForTransfer(0)

@@ -1,9 +1,10 @@
 // Package long marks the tests that "go test" skips by default. The environment
 // variable PEERCACHE_TESTS adds them to the quick tests:
 //
-//	medium   the medium tests, which are still cheap enough for the race detector
-//	long     the medium and long tests
-//	scale    the medium, long and large-scale tests
+//	light    the medium tests
+//	medium   the medium and bulk tests, which are still cheap enough for the gate
+//	long     the medium, bulk and long tests
+//	scale    the medium, bulk, long and large-scale tests
 //	process  the tests that run real processes, which need an idle machine
 //	all      all of these; pass -p 1 if you test several packages
 package long
@@ -19,8 +20,17 @@ import (
 // tenth of a second, and skips the test unless the medium tests are selected.
 func Medium(t testing.TB) {
 	t.Helper()
-	if !selected("medium", "long", "scale") {
+	if !selected("light", "medium", "long", "scale") {
 		t.Skip("medium test; set PEERCACHE_TESTS=medium to run it")
+	}
+}
+
+// Bulk is like Medium, for a test that fills the memory of several members, and so takes
+// a minute or more under the race detector.
+func Bulk(t testing.TB) {
+	t.Helper()
+	if !selected("medium", "long", "scale") {
+		t.Skip("bulk test; set PEERCACHE_TESTS=medium to run it")
 	}
 }
 
@@ -59,8 +69,8 @@ func FullScale() bool { return selected("scale") }
 // the value is misspelled, so that the tests are not skipped unnoticed.
 func selected(kinds ...string) bool {
 	value := os.Getenv("PEERCACHE_TESTS")
-	if !slices.Contains([]string{"", "medium", "long", "scale", "process", "all"}, value) {
-		panic(fmt.Sprintf("PEERCACHE_TESTS is %q; want medium, long, scale, process or all", value))
+	if !slices.Contains([]string{"", "light", "medium", "long", "scale", "process", "all"}, value) {
+		panic(fmt.Sprintf("PEERCACHE_TESTS is %q; want light, medium, long, scale, process or all", value))
 	}
 	return value == "all" || slices.Contains(kinds, value)
 }
