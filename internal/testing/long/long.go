@@ -25,8 +25,8 @@ func Medium(t testing.TB) {
 	}
 }
 
-// Bulk is like Medium, for a test that fills the memory of several members, and so takes
-// a minute or more under the race detector.
+// Bulk is like Medium, for a test that fills the memory of several members, which is very
+// slow under the race detector. The value "light" of PEERCACHE_TESTS leaves it out.
 func Bulk(t testing.TB) {
 	t.Helper()
 	if !selected("medium", "long", "scale") {
